@@ -1,41 +1,70 @@
 #!/bin/sh
-# Rules that neither the model nor the simulation sees missed: the tests named here must fail without them, and pass with them.
-# Prints one row for each rule (sim/docs/mutations-tests.md), and the figures. Needs cargo; CARGO says which.
-set -u
-cargo=${CARGO:-cargo}
+# Checks the safety rules whose removal only unit tests detect (sim/docs/mutations-tests.md). The tests listed for a rule must
+# pass with it, and one of them must fail without it. A compile error, a crash, a timeout or an empty filter fails the script.
+# Prints one table row for each rule. CARGO selects the cargo to use.
+set -eu
+cd "$(dirname "$0")/.."
 tried=0
 survived=0
+# The selections of tests that have passed with all rules.
+controls=
 
-# What fails without a rule is no regression to be kept.
-PROPTEST_DISABLE_FAILURE_PERSISTENCE=true
-export PROPTEST_DISABLE_FAILURE_PERSISTENCE
+# Property tests must not save the failures that a mutation causes. Their seed depends only on the sources.
+PROPTEST_RNG_SEED=$(sh tools/source-hash.sh)
+export PROPTEST_RNG_SEED PROPTEST_DISABLE_FAILURE_PERSISTENCE=true
 
-# A package, and which of its tests are run.
+# One line of JSON for each compiled target.
+built=$("${CARGO:-cargo}" test --no-run --lib --features metasrv-core/mutations --message-format json-render-diagnostics \
+    -p metasrv-core -p metasrv-store -p metasrv-control -p metasrv-client -p datanode -p datanode-object)
+
+# Runs the tests of $package that match $tests, with the rule $1 disabled. Sets $status, $output and $command.
 run() {
-    features=metasrv-core/mutations
-    [ "$1" != metasrv-client ] || features=
-    "$cargo" test --quiet -p "$1" --features "$features" --lib -- "$2" 2>&1
+    name=$(echo "$package" | tr - _)
+    artifact=$(printf '%s\n' "$built" | grep "\"executable\":\"[^\"]*/$name-[0-9a-f]*\"") || {
+        echo "failed: the tests of $package were not built" >&2
+        exit 1
+    }
+    program=$(printf '%s\n' "$artifact" | sed 's/.*"executable":"\([^"]*\)".*/\1/')
+    directory=$(printf '%s\n' "$artifact" | sed 's/.*"manifest_path":"\([^"]*\)\/Cargo.toml".*/\1/')
+    command="cd '$directory' && PROPTEST_RNG_SEED=$PROPTEST_RNG_SEED PROPTEST_DISABLE_FAILURE_PERSISTENCE=true"
+    command="$command METASRV_WITHOUT=$1 '$program' $tests"
+    status=0
+    output=$(cd "$directory" && METASRV_WITHOUT=$1 timeout 300 "$program" --color never "$tests" 2>&1) || status=$?
+}
+
+# Succeeds if the last run exited with status $1, and its summary line begins with $2.
+ended_with() {
+    [ "$status" -eq "$1" ] && printf '%s\n' "$output" | grep -q "^test result: $2"
+}
+
+fail() {
+    printf '%s\nfailed: the tests %s of %s %s (status %s)\n  again: %s\n' "$output" "$tests" "$package" "$1" "$status" "$command" >&2
+    exit 1
 }
 
 try() {
     rule=$1 package=$2 tests=$3
     tried=$((tried + 1))
-    if ! with=$(unset METASRV_WITHOUT; run "$package" "$tests") || ! echo "$with" | grep -q '^test result: ok. [1-9]'; then
-        echo "$with"
-        echo "failed: the tests $tests of $package do not pass with all rules" >&2
-        exit 1
-    fi
-    without=$(METASRV_WITHOUT=$rule; export METASRV_WITHOUT; run "$package" "$tests")
-    missed=$(echo "$without" | sed -n 's/^test \(.*\) \.\.\. FAILED$/\1/p' | head -1)
-    # With --quiet the names come with the failures.
-    [ -n "$missed" ] || missed=$(echo "$without" | sed -n 's/^---- \(.*\) stdout ----$/\1/p' | head -1)
-    if [ -z "$missed" ]; then
+    case "$controls" in
+    *" $package/$tests "*) ;;
+    *)
+        run ''
+        ended_with 0 'ok. [1-9]' || fail 'do not exist, or do not pass with all rules'
+        controls="$controls $package/$tests "
+        ;;
+    esac
+    run "$rule"
+    if ended_with 0 ok; then
         survived=$((survived + 1))
-        echo "failed: $rule survived the tests $tests of $package" >&2
+        printf 'failed: %s survived the tests %s of %s\n  again: %s\n' "$rule" "$tests" "$package" "$command" >&2
+        found='**nothing**'
+    else
+        # The test harness lists the names of the failed tests, sorted, under its last heading `failures:`.
+        found=$(printf '%s\n' "$output" | awk '/^failures:$/ { getline; name = $1 } END { print name }')
+        { ended_with 101 FAILED && [ -n "$found" ]; } || fail "crashed or timed out without $rule"
     fi
-    echo "| \`$rule\` | $package | ${missed:-**nothing**} |"
+    echo "| \`$rule\` | $package | $found |"
 }
-
 
 try LeaseFromSending datanode alive_keeper
 try SilenceOfThisTerm metasrv-core detector
@@ -77,7 +106,4 @@ done
 
 echo "figure mutations_of_tests $tried mutations"
 echo "figure mutations_of_tests_survived $survived mutations"
-
-# The interruption test lists its own mutations: sim/src/interruptions/mutations.rs.
-"$cargo" run --quiet -p metasrv-sim --bin interruptions --features mutations -- --mutations || exit 1
 [ "$survived" -eq 0 ]

@@ -1,117 +1,12 @@
-//! The model in a few seconds: small searches without a flaw, mutations that must be found, and that
-//! proof/docs lists every mutation. `make model` is the whole of it.
+//! Checks that proof/docs lists every mutation. The module `sampled` runs a few small searches and mutations, and `make model`
+//! runs all of them.
 
 // A test fails by panicking.
 #![allow(clippy::unwrap_used, clippy::panic)]
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use metasrv_proof::mutation::Mutation;
 
-use metasrv_core_proof::guard::Rule;
-use metasrv_proof::mutation::{COMPARED, HANDED, LEASED, Mutation, SETTLED, STOPS, TAILED, exhaust};
-use metasrv_proof::ranges::{self, Ranges};
-use metasrv_proof::region::{Bounds, Happens, Region};
-use metasrv_proof::search::{Effort, search};
-use metasrv_proof::slip::Slip;
-
-/// A rule is removed for the whole program, so that only one search runs at a time.
-static ONE_SEARCH: Mutex<()> = Mutex::new(());
-
-fn alone() -> MutexGuard<'static, ()> {
-    ONE_SEARCH.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Goal: nothing that can happen within small bounds gives a region two writers, and what the bounds are for happens.
-/// Method: every state of a model with one term in which a holder is asked to stop, of one in which a process restarts, and of four without
-/// leases for writers.
-#[test]
-fn small_searches_find_nothing_broken() {
-    let _alone = alone();
-    let restarts = Bounds {
-        terms: 1,
-        routes: 2,
-        processes: &[0, 0],
-        happens: Happens { deaths: true, ..Happens::default() },
-    };
-    let outcomes = [
-        exhaust(STOPS, 2),
-        exhaust(LEASED, 2),
-        exhaust(SETTLED, 2),
-        exhaust(COMPARED, 2),
-        exhaust(HANDED, 2),
-        search(Region { bounds: restarts, slip: None }, None, Effort { threads: 2, most: None }),
-    ];
-    for outcome in outcomes {
-        assert_eq!(outcome.broken, None);
-        assert_eq!(outcome.unseen, Vec::<&str>::new());
-        assert!(outcome.states > 5_000, "{} states prove little", outcome.states);
-    }
-}
-
-/// Goal: no key has two writers, and no acknowledged put of it is lost, while its region is split and merged. Method: every state with one split, one merge,
-/// one move and one put, of both kinds of storages.
-#[test]
-fn small_searches_find_no_key_with_two_writers() {
-    let _alone = alone();
-    let split =
-        ranges::Bounds { fences: true, begins_with: 1, regions: 2, processes: 2, moves: 1, puts: [0, 1] };
-    for bounds in [split, ranges::Bounds { fences: false, begins_with: 2, ..split }] {
-        let outcome = search(Ranges { bounds, slip: None }, None, Effort { threads: 2, most: None });
-        assert_eq!(outcome.broken, None);
-        assert_eq!(outcome.unseen, Vec::<&str>::new());
-        assert!(outcome.states > 5_000, "{} states prove little", outcome.states);
-    }
-}
-
-/// Goal: no follower read is staler than its bound, and no instruction for followers disturbs a writer. Method: every state with two
-/// splits, merges or failovers.
-#[test]
-fn a_small_search_finds_no_stale_follower_read() {
-    let _alone = alone();
-    let outcome = exhaust(TAILED, 2);
-    assert_eq!(outcome.broken, None);
-    assert_eq!(outcome.unseen, Vec::<&str>::new());
-    assert!(outcome.states > 100_000, "{} states prove little", outcome.states);
-}
-
-/// Goal: follower reads need each of their eight rules. Method: one search without each rule, which must end in a stale read.
-#[test]
-fn each_rule_of_follower_reads_is_needed() {
-    let _alone = alone();
-    for mutation in [
-        Mutation::With(Slip::FollowIgnoresEpoch),
-        Mutation::With(Slip::FollowChecksFirst),
-        Mutation::With(Slip::FollowShowsEarly),
-        Mutation::Without(Rule::FollowersToldAfterReport),
-        Mutation::Without(Rule::NewEpochResetsLag),
-        Mutation::Without(Rule::LagCountsFromStart),
-        Mutation::Without(Rule::FollowerReadChecksEpoch),
-        Mutation::With(Slip::SourceIsNotFenced),
-    ] {
-        let invariant = mutation.search().broken.map(|broken| broken.invariant);
-        assert_eq!(invariant, Some("FollowerReadIsFresh"), "{}", mutation.name());
-    }
-}
-
-/// Goal: the searches are able to find what they look for. Method: rules removed, and a mistake made, on purpose.
-#[test]
-fn removed_rules_are_missed() {
-    let _alone = alone();
-    for mutation in [
-        Mutation::Without(Rule::MoveWaitsForGrants),
-        Mutation::Without(Rule::SuccessorWaitsForGrants),
-        Mutation::With(Slip::LeaseFromAnswer),
-        Mutation::With(Slip::FollowsUnconfirmed),
-        Mutation::With(Slip::GoesOnUnsettled),
-        Mutation::Without(Rule::FencedCommitFirst),
-        Mutation::Without(Rule::SplitRaisesEpoch),
-        Mutation::With(Slip::WordOfChildCounts),
-    ] {
-        let broken = mutation.search().broken;
-        assert!(broken.is_some(), "{} breaks nothing", mutation.name());
-    }
-}
-
-/// The first three cells of each row in the table of mutations on a page of proof/docs.
+/// Returns the first three cells of each row in the table of mutations on a page of proof/docs.
 fn rows(page: &str) -> Vec<Vec<String>> {
     let text = std::fs::read_to_string(format!("{}/docs/{page}", env!("CARGO_MANIFEST_DIR"))).unwrap();
     let cells = |line: &str| line.split('|').skip(1).take(3).map(|it| it.trim().to_owned()).collect();
@@ -119,8 +14,8 @@ fn rows(page: &str) -> Vec<Vec<String>> {
     table.lines().skip(2).take_while(|line| line.starts_with("| `")).map(cells).collect()
 }
 
-/// Goal: the tables of proof/docs name every mutation, what it says, and the search that finds it, and nothing else.
-/// Method: the rows of the tables, without the column that only a search knows.
+/// Goal: the tables of proof/docs list exactly the mutations of the code. Method: compare the name, the description and the
+/// scope in each row.
 #[test]
 fn the_book_lists_every_mutation() {
     let pages = ["rules.md", "leases.md", "fencing.md", "splits-and-merges.md", "followers.md"];
@@ -129,4 +24,112 @@ fn the_book_lists_every_mutation() {
         vec![format!("`{}`", mutation.name()), mutation.says().to_owned(), mutation.scope().name.to_owned()]
     });
     assert_eq!(rows.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
+}
+
+mod sampled {
+    use std::sync::{Mutex, MutexGuard, PoisonError};
+
+    use metasrv_core_proof::guard::Rule;
+    use metasrv_proof::mutation::{COMPARED, HANDED, LEASED, Mutation, SETTLED, STOPS, TAILED, exhaust};
+    use metasrv_proof::ranges::{self, Ranges};
+    use metasrv_proof::region::{Bounds, Happens, Region};
+    use metasrv_proof::search::{Effort, search};
+    use metasrv_proof::slip::Slip;
+
+    /// A rule is disabled for the whole process, so only one search may run at a time.
+    static ONE_SEARCH: Mutex<()> = Mutex::new(());
+
+    fn alone() -> MutexGuard<'static, ()> {
+        ONE_SEARCH.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Goal: within small bounds a region never has two writers, and every required situation occurs. Method: search all states of
+    /// one term with an order to stop, of one term with a restart, and of four scopes of fencing.
+    #[test]
+    fn small_searches_find_nothing_broken() {
+        let _alone = alone();
+        let restarts = Bounds {
+            terms: 1,
+            routes: 2,
+            processes: &[0, 0],
+            happens: Happens { deaths: true, ..Happens::default() },
+        };
+        let outcomes = [
+            exhaust(STOPS, 2),
+            exhaust(LEASED, 2),
+            exhaust(SETTLED, 2),
+            exhaust(COMPARED, 2),
+            exhaust(HANDED, 2),
+            search(Region { bounds: restarts, slip: None }, None, Effort { threads: 2, most: None }),
+        ];
+        for outcome in outcomes {
+            assert_eq!(outcome.broken, None);
+            assert_eq!(outcome.unseen, Vec::<&str>::new());
+            assert!(outcome.states > 5_000, "{} states prove little", outcome.states);
+        }
+    }
+
+    /// Goal: a split or merge gives no key two writers, and loses no acknowledged put. Method: search all states with one split, one
+    /// merge, one move and one put, with and without fencing.
+    #[test]
+    fn small_searches_find_no_key_with_two_writers() {
+        let _alone = alone();
+        let split =
+            ranges::Bounds { fences: true, begins_with: 1, regions: 2, processes: 2, moves: 1, puts: [0, 1] };
+        for bounds in [split, ranges::Bounds { fences: false, begins_with: 2, ..split }] {
+            let outcome = search(Ranges { bounds, slip: None }, None, Effort { threads: 2, most: None });
+            assert_eq!(outcome.broken, None);
+            assert_eq!(outcome.unseen, Vec::<&str>::new());
+            assert!(outcome.states > 5_000, "{} states prove little", outcome.states);
+        }
+    }
+
+    /// Goal: no follower read is staler than its bound, and no instruction for followers disturbs a writer. Method: search all states
+    /// with two splits, merges or failovers.
+    #[test]
+    fn a_small_search_finds_no_stale_follower_read() {
+        let _alone = alone();
+        let outcome = exhaust(TAILED, 2);
+        assert_eq!(outcome.broken, None);
+        assert_eq!(outcome.unseen, Vec::<&str>::new());
+        assert!(outcome.states > 100_000, "{} states prove little", outcome.states);
+    }
+
+    /// Goal: follower reads need each of their eight rules. Method: one search without each rule, which must end in a stale read.
+    #[test]
+    fn each_rule_of_follower_reads_is_needed() {
+        let _alone = alone();
+        for mutation in [
+            Mutation::With(Slip::FollowIgnoresEpoch),
+            Mutation::With(Slip::FollowChecksFirst),
+            Mutation::With(Slip::FollowShowsEarly),
+            Mutation::Without(Rule::FollowersToldAfterReport),
+            Mutation::Without(Rule::NewEpochResetsLag),
+            Mutation::Without(Rule::LagCountsFromStart),
+            Mutation::Without(Rule::FollowerReadChecksEpoch),
+            Mutation::With(Slip::SourceIsNotFenced),
+        ] {
+            let invariant = mutation.search().broken.map(|broken| broken.invariant);
+            assert_eq!(invariant, Some("FollowerReadIsFresh"), "{}", mutation.name());
+        }
+    }
+
+    /// Goal: the searches can detect bugs. Method: a sample of the mutations, each of which must violate an invariant.
+    #[test]
+    fn removed_rules_are_missed() {
+        let _alone = alone();
+        for mutation in [
+            Mutation::Without(Rule::MoveWaitsForGrants),
+            Mutation::Without(Rule::SuccessorWaitsForGrants),
+            Mutation::With(Slip::LeaseFromAnswer),
+            Mutation::With(Slip::FollowsUnconfirmed),
+            Mutation::With(Slip::GoesOnUnsettled),
+            Mutation::Without(Rule::FencedCommitFirst),
+            Mutation::Without(Rule::SplitRaisesEpoch),
+            Mutation::With(Slip::WordOfChildCounts),
+        ] {
+            let broken = mutation.search().broken;
+            assert!(broken.is_some(), "{} breaks nothing", mutation.name());
+        }
+    }
 }

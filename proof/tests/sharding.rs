@@ -1,4 +1,4 @@
-//! What sharding is for, over the simulation of `make sharding`: hours of a cluster in virtual time, in a moment.
+//! Tests sharding by load in the simulation of `make sharding`, which runs hours of a cluster in virtual time.
 
 // A test fails by panicking.
 #![allow(clippy::unwrap_used, clippy::panic)]
@@ -8,7 +8,7 @@ use metasrv_proof::sharding::load::Load;
 use metasrv_proof::sharding::report::Report;
 use metasrv_proof::sharding::{Instant, Setup, minutes, run};
 
-/// Six datanodes with 16 regions each, of which the first has 60 % of the load: 3.6 times the mean, with what else is on its datanode 3.9.
+/// Six datanodes with 16 regions each. The first region has 60 % of the load, which puts its datanode at 3.9 times the mean.
 fn hot_region(rules: Option<Auto>) -> Setup {
     Setup { datanodes: 6, regions: 96, rules, seconds: 3600, ..Setup::new(Load::HotPart(96), 1) }
 }
@@ -17,8 +17,8 @@ fn steps(run: &[Instant]) -> usize {
     run.iter().filter_map(|instant| instant.advice.as_ref()).map(|advice| advice.steps.len()).sum()
 }
 
-/// Goal: a region that has most of the load does not keep its datanode busy for long. Method: ten minutes after the begin, and the same without
-/// the rules.
+/// Goal: a region that has most of the load does not keep its datanode busy for long. Method: check the busiest datanode from
+/// the tenth minute on, and compare with a run without sharding by load.
 #[test]
 fn a_hot_region_is_spread_within_ten_minutes() {
     let spread = run(&hot_region(Some(Auto::On)));
@@ -30,8 +30,8 @@ fn a_hot_region_is_spread_within_ten_minutes() {
     }
 }
 
-/// Goal: hot ranges are followed wherever they appear. Method: six hours with another one each hour, as `make sharding` counts them, with the
-/// rules and without.
+/// Goal: hot ranges are followed wherever they appear. Method: run six hours with a new hot range each hour, with and without
+/// sharding by load.
 #[test]
 fn hot_ranges_are_followed() {
     let setup = Setup::new(Load::HotRange, 1);
@@ -41,7 +41,7 @@ fn hot_ranges_are_followed() {
     assert!(followed.merges > 1.0, "what was hot is not merged: {followed:?}");
 }
 
-/// Goal: whoever is only advised learns what would be done and why, and nothing is. Method: the same load.
+/// Goal: the mode `advise` reports the steps and their reasons, but takes none. Method: an hour with one hot region.
 #[test]
 fn advice_names_the_first_steps_and_changes_nothing() {
     let advised = run(&hot_region(Some(Auto::Advise)));
@@ -53,7 +53,7 @@ fn advice_names_the_first_steps_and_changes_nothing() {
     assert!(first.to_string().starts_with("split region 0: the region's load of "), "{first}");
 }
 
-/// Goal: what no split can help is said, and not tried for ever. Method: three hours in which one key has all the load.
+/// Goal: a region that no split can help is reported, and its split is rarely retried. Method: three hours in which one key has all the load.
 #[test]
 fn one_hot_key_is_explained_and_rarely_asked_for() {
     let run = run(&Setup { seconds: 3 * 3600, ..Setup::new(Load::OneKey, 1) });
@@ -73,8 +73,8 @@ fn one_hot_key_is_explained_and_rarely_asked_for() {
     );
 }
 
-/// Goal: nothing is done without need, nor against an operator's word. Method: an hour of even load, of which the figures are wrong by 10 %; and
-/// every load during maintenance.
+/// Goal: no step is taken without need, or during maintenance. Method: an hour of even load that is measured with 10 % error,
+/// and an hour of every uneven load during maintenance.
 #[test]
 fn even_load_and_maintenance_bring_no_step() {
     for seed in 1..=5 {

@@ -1,33 +1,37 @@
-//! What the simulation has to find: rules of the code that are removed, and mistakes that are planted around it. Each has a
-//! number of seeds in which it must show; one that survives them fails the run.
+//! The known bugs that the simulation must detect: safety rules that are disabled in the production code, and mistakes that
+//! are planted in the simulated environment. Only a violated invariant counts as a detection.
 //!
-//! Rules are removed by `metasrv_core::guard`, in a program that is built with the feature `mutations`.
+//! `metasrv_core::guard` disables the rules, which needs a build with the feature `mutations`.
+
+use std::ops::Range;
 
 use clap::ValueEnum as _;
 use metasrv_core::guard::Rule;
 
 use crate::plant::Plant;
+use crate::report::violated_invariant;
+use crate::seeds::{Ended, Runs};
 
-/// Something that must be found.
+/// A known bug that the simulation must detect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mutation {
-    /// A rule is removed.
+    /// A safety rule is disabled.
     Without(Rule),
     /// A mistake is planted.
     With(Plant),
 }
 
 impl Mutation {
-    /// All that this simulation answers for.
+    /// Returns every mutation that the simulation must detect.
     pub fn all() -> impl Iterator<Item = Mutation> {
         let rules = Rule::SIMULATION.iter().copied().map(Mutation::Without);
         rules.chain(Plant::ALL.into_iter().map(Mutation::With))
     }
 
-    /// One by its name.
+    /// Parses the name of a rule or a mistake.
     ///
     /// # Errors
-    /// There is none of this name.
+    /// No rule and no mistake has this name.
     pub fn named(name: &str) -> Result<Mutation, String> {
         let rule = Rule::ALL.iter().find(|rule| rule.name() == name);
         let plant = Plant::from_str(name, true).ok().map(Mutation::With);
@@ -35,7 +39,7 @@ impl Mutation {
         found.ok_or_else(|| format!("no rule and no mistake is called {name:?}"))
     }
 
-    /// Its name.
+    /// Returns the name that `--without` takes.
     pub fn name(self) -> String {
         match self {
             Mutation::Without(rule) => rule.name().to_owned(),
@@ -43,7 +47,7 @@ impl Mutation {
         }
     }
 
-    /// What the rule says, or what is done wrong.
+    /// Returns the description of the rule or the mistake.
     pub fn says(self) -> String {
         match self {
             Mutation::Without(rule) => rule.says().to_owned(),
@@ -54,7 +58,7 @@ impl Mutation {
         }
     }
 
-    /// The mistake, where it is one.
+    /// Returns the planted mistake, or `None` for a disabled rule.
     pub fn plant(self) -> Option<Plant> {
         match self {
             Mutation::Without(_) => None,
@@ -62,16 +66,32 @@ impl Mutation {
         }
     }
 
-    /// From now on this program runs with it.
+    /// Disables the rule for the whole process. Does nothing for a planted mistake.
     ///
     /// # Errors
-    /// The program is built with all rules.
+    /// The program was built without the feature `mutations`.
     pub fn begin(self) -> Result<(), String> {
         match self {
             Mutation::Without(rule) => remove(rule),
             Mutation::With(_) => Ok(()),
         }
     }
+}
+
+/// Runs seeds until one fails, and returns that seed and the invariant that it violated.
+///
+/// # Errors
+/// The first failure is a crash, a panic or a timeout. None of them shows that an invariant notices the mutation.
+pub fn first_violation(runs: &Runs, seeds: Range<u64>) -> Result<Option<(u64, String)>, String> {
+    let mut found = Ok(None);
+    runs.make(seeds, |Ended { seed, line }| {
+        found = match line.and_then(|line| violated_invariant(&line)) {
+            Ok(invariant) => Ok(invariant.map(|invariant| (seed, invariant))),
+            Err(why) => Err(format!("seed {seed}: {why}\n  again: {}", runs.repeat_command(seed))),
+        };
+        found == Ok(None)
+    })?;
+    found
 }
 
 #[cfg(feature = "mutations")]
@@ -87,4 +107,39 @@ fn remove(rule: Rule) -> Result<(), String> {
         "{} cannot be removed here: build with --features mutations, as `make mutations` does",
         rule.name()
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    /// Goal: only a violated invariant detects a mutation, and the lowest failing seed decides. Method: a script stands in for
+    /// the simulator, and ends each seed in a different way.
+    #[test]
+    fn only_a_violated_invariant_detects_a_mutation() {
+        let script = r#"#!/bin/sh
+            case $2 in
+                1) echo '{"broken": null}' ;;
+                2 | 6) echo '{"broken": "I3 fenced writes: revision 7"}' ;;
+                3) echo '{"broken": "I3 fenced writes: revision 7"}'; exit 101 ;;
+                4) echo '{"broken": "a process panicked: at lease.rs"}' ;;
+            esac"#;
+        let directory = tempfile::tempdir().unwrap();
+        let program = directory.path().join("sim");
+        std::fs::write(&program, script).unwrap();
+        std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
+        let runs = Runs { program, jobs: 6, arguments: vec!["--short".to_owned()] };
+
+        assert_eq!(first_violation(&runs, 1..2), Ok(None));
+        assert_eq!(first_violation(&runs, 1..7), Ok(Some((2, "I3 fenced writes".to_owned()))));
+        for (seed, why) in
+            [(3, "the run crashed"), (4, "a process panicked"), (5, "the run printed no outcome")]
+        {
+            let error = first_violation(&runs, seed..7).unwrap_err();
+            assert!(error.starts_with(&format!("seed {seed}: {why}")), "{error}");
+            assert!(error.ends_with(&format!("again: make sim SEED={seed} ARGS=\"--short\"")), "{error}");
+        }
+    }
 }

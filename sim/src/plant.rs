@@ -1,10 +1,10 @@
-//! Mistakes that are planted to see whether the simulation finds them: a simulation that never fails proves nothing.
+//! Mistakes that are planted to show that the simulation can detect them.
 //!
-//! They are outside of the code under test, each in place of a rule that it keeps or an assumption that it makes.
+//! Each mistake is in the simulated environment, and breaks an assumption of the code under test.
 
 use clap::ValueEnum;
 
-/// A mistake.
+/// A mistake in the simulated environment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Plant {
     /// Datanodes' clocks run slower than the drift bound allows, so their leases last longer than the leader expects.
@@ -34,7 +34,7 @@ pub enum Plant {
 }
 
 impl Plant {
-    /// All of them.
+    /// Every mistake.
     pub const ALL: [Plant; 12] = [
         Plant::SlowNodes,
         Plant::SlowReplicas,
@@ -50,7 +50,7 @@ impl Plant {
         Plant::WarmWhileLoading,
     ];
 
-    /// Whether it shows only where storages are relied on to refuse older writers.
+    /// Returns whether the mistake shows only in fencing mode.
     pub fn needs_fencing(self) -> bool {
         matches!(self, Plant::OlderAccepted | Plant::FollowReadsNothing)
     }
@@ -60,7 +60,7 @@ impl Plant {
         matches!(self, Plant::FollowReadsNothing | Plant::WarmWhileLoading)
     }
 
-    /// Its name, as `--plant` takes it.
+    /// Returns the name that `--without` takes.
     pub fn name(self) -> String {
         self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
     }

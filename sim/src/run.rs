@@ -1,4 +1,4 @@
-//! A run: faults for a while, with every invariant looked at after every tick; then everything is healed, and has to be well.
+//! Runs one seed: injects faults, checks every invariant after each tick, and then requires the cluster to recover.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,20 +17,20 @@ use crate::fault::{Action, Cast, Fault, draw};
 use crate::host;
 use crate::invariant::i14_progress::Counts;
 use crate::invariant::{self, Invariant, Moment, i13_converges, i20_even, i22_copies_converge};
+use crate::mutation::Mutation;
 use crate::operator::Operation;
-use crate::plant::Plant;
 use crate::settings::initial_followers;
 use crate::trace::{Lines, Trace};
 use crate::world::{ROUND, World, nanos};
 
-/// A cluster without faults is up after so long.
+/// Time limit for the start of a cluster without faults.
 const UP: Duration = Duration::from_secs(60);
 
-/// Time between two looks at whether all is well.
+/// Interval between two checks for recovery, in nanoseconds.
 const LOOK: u64 = 250_000_000;
 
-/// What the loss of a node and the leader together may cost beside what is waited for: etcd looks for leases that are over
-/// twice a second, and a region is opened after a retry.
+/// Time that the forced failover may take beyond the protocol's waits. etcd expires leases only twice a second, and opening
+/// a region may need a retry.
 const SLACK: Duration = Duration::from_secs(4);
 
 /// Time within which a healed fleet is even: the longest balance delay of a datanode, and a probation.
@@ -40,23 +40,32 @@ const BALANCE_TIMEOUT: Duration = Duration::from_secs(32 * 60);
 /// probation, which can begin again once.
 const COPIES_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Lines of a transcript.
+/// Number of log lines that an outcome keeps.
 const LINES: usize = 400;
 
-/// How a run is looked at.
+/// Number of faults at the start of a run whose kinds are taken from [`Fault::ALL`] in rotation, instead of at random.
+const ROTATED_FAULTS: usize = 3;
+
+/// Any batch of this many consecutive seeds injects every kind of fault.
+pub const SEEDS_FOR_ALL_FAULTS: u64 = Fault::ALL.len().div_ceil(ROTATED_FAULTS) as u64;
+
+/// The name under which a panic of a simulated process is reported. It is not an invariant, so it detects no mutation.
+pub const PANICKED: &str = "a process panicked";
+
+/// The options of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Look {
-    /// Every line is printed as it comes.
+    /// Whether to print each log line at once.
     pub echo: bool,
-    /// Lines of this level and more important ones.
+    /// The least severe level that is logged.
     pub level: Level,
-    /// A mistake that has to be found.
-    pub plant: Option<Plant>,
-    /// Faults happen for a shorter time: for tests.
+    /// The bug to inject. The caller disables a rule with [`Mutation::begin`].
+    pub mutation: Option<Mutation>,
+    /// Whether the phase of random faults lasts a quarter of its usual time.
     pub short: bool,
-    /// Regions have followers, whatever the seed.
+    /// Whether regions have followers regardless of the seed.
     pub followers: bool,
-    /// For so long nothing fails at first, except datagrams.
+    /// Length of an initial phase in which only datagrams fail.
     pub steady: Duration,
 }
 
@@ -65,7 +74,7 @@ impl Default for Look {
         Look {
             echo: false,
             level: Level::INFO,
-            plant: None,
+            mutation: None,
             short: false,
             followers: false,
             steady: Duration::ZERO,
@@ -73,40 +82,42 @@ impl Default for Look {
     }
 }
 
-/// What must hold and did not.
+/// The reason that a run failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Broken {
-    /// The invariant.
+    /// The violated invariant's name, or [`PANICKED`].
     pub invariant: String,
-    /// How.
+    /// A description of the violation.
     pub what: String,
 }
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// Its seed.
+    /// The run's seed.
     pub seed: u64,
-    /// What must hold and did not, if anything.
+    /// The first violation, if any.
     pub broken: Option<Broken>,
-    /// What happened.
+    /// Counts of events, such as failovers and splits.
     pub counts: Counts,
-    /// Faults that began, by name.
+    /// Number of injected faults of each kind.
     pub faults: BTreeMap<Fault, u32>,
     /// How often an operation was under way during a fault.
     pub matrix: BTreeMap<(Fault, Operation), u32>,
-    /// Virtual time.
+    /// The run's length in virtual time.
     pub simulated: Duration,
-    /// How long it took until all was well again.
+    /// The name and virtual length of each phase that began, in order.
+    pub phases: Vec<(&'static str, Duration)>,
+    /// Time from the end of the faults until the cluster had recovered.
     pub healed_in: Duration,
-    /// The hash of everything.
+    /// A hash of every delivered byte and every log line.
     pub hash: u64,
-    /// The last lines.
+    /// The end of the log.
     pub lines: Vec<String>,
 }
 
 thread_local! {
-    /// Where a process of this thread's run panicked.
+    /// The location and message of the last panic on this thread.
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
@@ -115,13 +126,14 @@ pub(crate) fn take_panic() -> Option<String> {
     PANIC.take()
 }
 
+/// Installs the panic hook that feeds [`take_panic`].
 pub(crate) fn note_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         let usual = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
             let noted = PANIC.try_with(|panic| *panic.borrow_mut() = Some(info.to_string()));
-            // Where no process runs it is the simulation itself.
+            // A panic outside a simulated process is a bug of the simulator, and is printed as usual.
             if noted.is_err() || host::running() == "sim" {
                 usual(info);
             }
@@ -129,10 +141,10 @@ pub(crate) fn note_panics() {
     });
 }
 
-/// Runs a seed, in a thread of its own: what a thread has drawn before would change the run.
+/// Runs a seed on a new thread, because a used thread's random state would change the run.
 ///
 /// # Panics
-/// Where the simulation itself does, or there is no thread to be had.
+/// If the simulator itself panics, or the thread cannot be started.
 pub fn run(seed: u64, look: Look) -> Outcome {
     note_panics();
     let thread = std::thread::Builder::new().name("simulation".to_owned()).spawn(move || {
@@ -160,15 +172,16 @@ struct Run {
     faults: BTreeMap<Fault, u32>,
     matrix: BTreeMap<(Fault, Operation), u32>,
     together: BTreeSet<(Fault, Operation)>,
+    phases: Vec<(&'static str, Duration)>,
     healed_in: Duration,
 }
 
 impl Run {
     fn new(seed: u64, trace: Trace, look: Look) -> Run {
-        let followers = initial_followers(seed, look.plant, look.followers);
-        let world = World::new(seed, trace, look.plant, look.short, followers);
+        let followers = initial_followers(seed, look.mutation, look.followers);
+        let world = World::new(seed, trace, look.mutation, look.short, followers);
         let mut random = StdRng::seed_from_u64(seed ^ 0xfa17);
-        // Half of the seeds have few kinds of faults, and each of them often: where there are all, one ends what another began.
+        // Half of the seeds repeat a few kinds of fault. With all kinds, one fault often cuts short the effect of another.
         let mut kinds = Fault::ALL.to_vec();
         if random.random_bool(0.5) {
             kinds.shuffle(&mut random);
@@ -185,12 +198,13 @@ impl Run {
             faults: BTreeMap::new(),
             matrix: BTreeMap::new(),
             together: BTreeSet::new(),
+            phases: Vec::new(),
             healed_in: Duration::ZERO,
         }
     }
 
     fn go(mut self, steady: Duration) -> Outcome {
-        let broken = self.phases(steady).err();
+        let broken = self.run_phases(steady).err();
         if let Some(broken) = &broken {
             self.world.trace.say("sim", &format!("BROKEN {}: {}", broken.invariant, broken.what));
         }
@@ -201,20 +215,24 @@ impl Run {
             faults: self.faults,
             matrix: self.matrix,
             simulated: Duration::from_nanos(self.world.now),
+            phases: self.phases,
             healed_in: self.healed_in,
             hash: self.world.trace.hash(),
             lines: self.world.trace.lines(),
         }
     }
 
-    fn phases(&mut self, steady: Duration) -> Result<(), Broken> {
-        self.rise()?;
+    fn run_phases(&mut self, steady: Duration) -> Result<(), Broken> {
+        self.phase("start", Run::rise)?;
         if !steady.is_zero() {
-            self.stay(steady)?;
+            self.phase("steady", |run| run.stay(steady))?;
         }
-        self.lose()?;
-        self.suffer()?;
-        self.recover()?;
+        self.phase("forced failover", Run::lose)?;
+        self.phase("random faults", Run::suffer)?;
+        self.phase("recovery", Run::recover)?;
+        self.phase("followers", Run::place_copies)?;
+        self.phase("balancing", Run::balance)?;
+        self.phase("rest", Run::rest)?;
         for at in 0..self.invariants.len() {
             let invariant = &mut self.invariants[at];
             let name = invariant.name();
@@ -223,7 +241,19 @@ impl Run {
         self.counts.end(&self.world).map_err(|what| broken("I14 progress", what))
     }
 
-    /// The cluster comes up, and the first regions are made.
+    /// Runs a phase, and records its length.
+    fn phase(
+        &mut self,
+        name: &'static str,
+        body: impl FnOnce(&mut Run) -> Result<(), Broken>,
+    ) -> Result<(), Broken> {
+        let began = self.world.now;
+        let result = body(self);
+        self.phases.push((name, Duration::from_nanos(self.world.now - began)));
+        result
+    }
+
+    /// Waits until the cluster is up and has its first regions.
     fn rise(&mut self) -> Result<(), Broken> {
         while !self.world.desk.ready.load(std::sync::atomic::Ordering::Relaxed) {
             self.tick()?;
@@ -234,7 +264,7 @@ impl Run {
         Ok(())
     }
 
-    /// Faults of datagrams alone end no lease and move no region.
+    /// Checks that faults of datagrams alone end no lease and move no region.
     fn stay(&mut self, length: Duration) -> Result<(), Broken> {
         let began = self.world.now + 8 * LOOK;
         while self.world.now < began {
@@ -261,8 +291,8 @@ impl Run {
         Ok(())
     }
 
-    /// The leader dies and a node that has regions loses power: whatever else the seed draws, somebody follows the leader, and
-    /// somebody takes the regions, within what the documentation promises.
+    /// Kills the leader, and cuts the power of a datanode that has regions. Requires a new leader and new writers within the
+    /// documented time. Every run thus tests both kinds of failover, whatever faults its seed draws.
     fn lose(&mut self) -> Result<(), Broken> {
         let settled = self.world.now + 8 * LOOK;
         while self.world.now < settled {
@@ -304,13 +334,16 @@ impl Run {
         Ok(())
     }
 
-    /// Faults, one after another and beside each other.
+    /// Injects faults at random intervals, so that some of them overlap.
     fn suffer(&mut self) -> Result<(), Broken> {
-        let end = self.world.now + u64::try_from(self.world.settings.faults.as_nanos()).unwrap_or(0);
+        let end = self.world.now + nanos(self.world.settings.faults);
         let mut next = self.world.now;
-        while self.world.now < end {
+        let mut rotated = rotated_faults(self.seed);
+        while self.world.now < end || rotated.len() > 0 {
             if self.world.now >= next {
-                self.begin_fault();
+                let drawn = || *self.kinds.choose(&mut self.random).unwrap_or(&Fault::LeaderKilled);
+                let fault = rotated.next().unwrap_or_else(drawn);
+                self.begin_fault(fault);
                 let pause = self.random.random_range(0..self.world.settings.pause_ms);
                 next = self.world.now + pause * 1_000_000;
             }
@@ -319,8 +352,7 @@ impl Run {
         Ok(())
     }
 
-    fn begin_fault(&mut self) {
-        let fault = *self.kinds.choose(&mut self.random).unwrap_or(&Fault::LeaderKilled);
+    fn begin_fault(&mut self, fault: Fault) {
         let (replicas, nodes) = (self.world.replicas(), self.world.nodes());
         let leader = self.world.leader().map_or_else(|| replicas[0].clone(), |(name, _)| name);
         let cast = Cast { leader: &leader, replicas: &replicas, nodes: &nodes };
@@ -329,7 +361,7 @@ impl Run {
         self.world.suffer(plan);
     }
 
-    /// Everything heals, and is well within the bound, and still a while later.
+    /// Ends all faults, and waits until the cluster has recovered.
     fn recover(&mut self) -> Result<(), Broken> {
         self.world.heal();
         while self.world.now < self.world.lasting_until {
@@ -349,8 +381,11 @@ impl Run {
             missing = i13_converges::missing(&self.world);
         }
         self.healed_in = Duration::from_nanos(self.world.now - healed);
-        self.place_copies()?;
-        self.balance()?;
+        Ok(())
+    }
+
+    /// Checks that the recovered and balanced cluster stays as it is.
+    fn rest(&mut self) -> Result<(), Broken> {
         let (rest, migrations) = (self.world.now + 8 * LOOK, self.counts.migrations);
         while self.world.now < rest {
             self.tick()?;
@@ -407,7 +442,7 @@ impl Run {
     fn tick(&mut self) -> Result<(), Broken> {
         self.world.tick();
         if let Some(what) = take_panic() {
-            return Err(broken("a process panicked", what));
+            return Err(broken(PANICKED, what));
         }
         let (commits, grants) = self.world.news();
         let moment = Moment { world: &self.world, commits: &commits, grants: &grants };
@@ -419,6 +454,7 @@ impl Run {
         Ok(())
     }
 
+    /// Counts each overlap of a fault and an operator command, once when it begins.
     fn count_pairs(&mut self) {
         let open = self.world.desk.open.lock().unwrap_or_else(PoisonError::into_inner);
         if open.is_empty() {
@@ -433,6 +469,12 @@ impl Run {
         }
         self.together = now;
     }
+}
+
+/// Returns the first faults of a seed. The next seed continues in [`Fault::ALL`] where this one stops.
+fn rotated_faults(seed: u64) -> impl ExactSizeIterator<Item = Fault> {
+    let first = (seed % Fault::ALL.len() as u64) as usize * ROTATED_FAULTS;
+    (first..first + ROTATED_FAULTS).map(|index| Fault::ALL[index % Fault::ALL.len()])
 }
 
 fn broken(invariant: &str, what: String) -> Broken {

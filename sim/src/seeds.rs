@@ -1,33 +1,36 @@
-//! Many runs, each in a process of its own, so that the run of a seed is the same whatever ran before it. As many at a time as
-//! there are processors to use.
+//! Runs batches of seeds in parallel. Each seed gets its own process, so that its run does not depend on earlier runs.
 
+use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// A seed that takes longer has found a loop that never ends.
-const LONGEST: Duration = Duration::from_secs(120);
+/// Real time after which a run counts as hung. A run normally takes seconds, even in a debug build.
+const REAL_TIME_LIMIT: Duration = Duration::from_secs(300);
 
-/// How runs are made.
+/// The options that all runs of a batch share.
 #[derive(Clone, Debug)]
 pub struct Runs {
-    /// So many at a time.
+    /// The simulator's program.
+    pub program: PathBuf,
+    /// Number of runs at the same time.
     pub jobs: usize,
-    /// What each is told beside its seed.
+    /// Command-line arguments of each run, besides its seed.
     pub arguments: Vec<String>,
 }
 
-/// A run that has ended.
+/// A finished run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Ended {
-    /// Its seed.
+    /// The run's seed.
     pub seed: u64,
-    /// Its outcome, as one line.
-    pub line: Option<String>,
+    /// The outcome as a line of JSON, or the reason that there is none: the process crashed or timed out.
+    pub line: Result<String, String>,
 }
 
+/// A run in progress. Dropping it kills the process.
 struct Running {
     seed: u64,
     child: Child,
@@ -35,83 +38,110 @@ struct Running {
 }
 
 impl Runs {
-    /// Makes all of them; `each` takes what has ended, in any order, and says whether to begin further ones.
+    /// Runs the seeds, and passes each result to `each`, until `each` returns false.
+    ///
+    /// Results arrive in the order of their seeds, so what `each` sees does not depend on the number of jobs or their speed.
     ///
     /// # Errors
-    /// A run could not be started or read.
-    // The time that a run takes is the machine's.
+    /// A process could not be started.
+    // This thread supervises real processes, so it uses real time.
     #[allow(clippy::disallowed_methods)]
-    pub fn make(&self, mut seeds: Range<u64>, mut each: impl FnMut(Ended) -> bool) -> Result<(), String> {
-        let (mut running, mut goes_on): (Vec<Running>, bool) = (Vec::new(), true);
-        loop {
-            while goes_on && running.len() < self.jobs.max(1) {
-                let Some(seed) = seeds.next() else { break };
-                running.push(Running { seed, child: self.start(seed)?, began: Instant::now() });
-            }
-            if running.is_empty() {
-                return Ok(());
-            }
-            let (mut at, mut ended) = (0, false);
-            while at < running.len() {
-                let late = running[at].began.elapsed() > LONGEST;
-                match running[at].child.try_wait() {
-                    Ok(None) if !late => at += 1,
-                    _ => {
-                        ended = true;
-                        goes_on &= each(finish(running.swap_remove(at))?);
-                    }
+    pub fn make(&self, seeds: Range<u64>, mut each: impl FnMut(Ended) -> bool) -> Result<(), String> {
+        let (mut unstarted, mut running, mut finished) = (seeds.clone(), Vec::new(), BTreeMap::new());
+        for seed in seeds {
+            let line = loop {
+                if let Some(line) = finished.remove(&seed) {
+                    break line;
                 }
-            }
-            if !ended {
-                // Nobody else runs on this thread.
+                for seed in unstarted.by_ref().take(self.jobs.max(1) - running.len()) {
+                    running.push(Running { seed, child: self.start(seed)?, began: Instant::now() });
+                }
                 std::thread::sleep(Duration::from_millis(2));
+                running.retain_mut(|run| run.poll().map(|line| finished.insert(run.seed, line)).is_none());
+            };
+            if !each(Ended { seed, line }) {
+                break;
             }
         }
+        Ok(())
     }
 
-    fn command(&self, seed: u64) -> Result<Command, String> {
-        let program = std::env::current_exe().map_err(|error| error.to_string())?;
-        let mut command = Command::new(program);
+    /// Returns the shell command that repeats the run of `seed`.
+    pub fn repeat_command(&self, seed: u64) -> String {
+        format!("make sim SEED={seed} ARGS=\"{}\"", self.arguments.join(" "))
+    }
+
+    fn command(&self, seed: u64) -> Command {
+        let mut command = Command::new(&self.program);
         command.args(["--seed", &seed.to_string()]).args(&self.arguments);
-        Ok(command)
+        command
     }
 
     fn start(&self, seed: u64) -> Result<Child, String> {
-        let mut command = self.command(seed)?;
-        command.arg("--json").stdout(Stdio::piped()).spawn().map_err(|error| error.to_string())
+        self.command(seed).arg("--json").stdout(Stdio::piped()).spawn().map_err(|error| error.to_string())
     }
 
-    /// Runs a seed once more, and keeps its last lines in a file. Says which.
+    /// Runs a failed seed again, saves the end of its log, and returns the file's path.
     ///
     /// # Errors
-    /// It could not be run or written.
+    /// The process could not be started, or the file could not be written.
     pub fn keep(&self, seed: u64) -> Result<PathBuf, String> {
-        let said = self.command(seed)?.output().map_err(|error| error.to_string())?;
+        let output = self.command(seed).output().map_err(|error| error.to_string())?;
         let directory = target().join("sim");
         let path = directory.join(format!("seed-{seed}.txt"));
-        let written = std::fs::create_dir_all(&directory).and_then(|()| std::fs::write(&path, said.stdout));
+        let written = std::fs::create_dir_all(&directory).and_then(|()| std::fs::write(&path, output.stdout));
         written.map(|()| path).map_err(|error| error.to_string())
     }
 }
 
-fn finish(mut one: Running) -> Result<Ended, String> {
-    // Where it has ended this does nothing.
-    let _ = one.child.kill();
-    let _ = one.child.wait();
-    let mut said = String::new();
-    if let Some(output) = &mut one.child.stdout {
-        output.read_to_string(&mut said).map_err(|error| error.to_string())?;
+impl Running {
+    /// Returns the value for [`Ended::line`], or `None` while the run goes on.
+    fn poll(&mut self) -> Option<Result<String, String>> {
+        match self.child.try_wait() {
+            Ok(None) if self.began.elapsed() <= REAL_TIME_LIMIT => None,
+            Ok(None) => Some(Err(format!("the run timed out after {REAL_TIME_LIMIT:?}"))),
+            Ok(Some(status)) if status.success() => Some(self.last_line()),
+            Ok(Some(status)) => Some(Err(format!("the run crashed ({status})"))),
+            Err(error) => Some(Err(error.to_string())),
+        }
     }
-    Ok(Ended { seed: one.seed, line: said.lines().last().map(str::to_owned) })
+
+    fn last_line(&mut self) -> Result<String, String> {
+        let mut output = String::new();
+        if let Some(stdout) = &mut self.child.stdout {
+            stdout.read_to_string(&mut output).map_err(|error| error.to_string())?;
+        }
+        output.lines().last().map(str::to_owned).ok_or_else(|| "the run printed no outcome".to_owned())
+    }
 }
 
-/// The target directory that this program was built into.
+impl Drop for Running {
+    fn drop(&mut self) {
+        // Both calls do nothing if the process has already exited.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// Returns the output of `tools/source-hash.sh`. It picks seeds and samples, so that one commit always gives one result.
+///
+/// # Errors
+/// The script failed, for example because the sources are no longer where this program was built.
+pub fn source_hash() -> Result<u64, String> {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/source-hash.sh");
+    let output = Command::new("sh").arg(script).stderr(Stdio::inherit()).output();
+    let output = output.map_err(|error| format!("cannot run {script}: {error}"))?;
+    let hash = String::from_utf8_lossy(&output.stdout).trim().parse().ok();
+    hash.filter(|_| output.status.success()).ok_or_else(|| format!("{script} printed no hash"))
+}
+
+/// Returns the target directory that this program was built into.
 pub fn target() -> PathBuf {
     let program = std::env::current_exe().unwrap_or_default();
     program.ancestors().nth(2).map_or_else(|| PathBuf::from("target"), Path::to_owned)
 }
 
-/// Prints figures, one a line, and writes them to `figures/NAME.json` in the target directory.
+/// Prints one figure per line, and writes them to `figures/NAME.json` in the target directory.
 pub fn figures(name: &str, figures: &[(&str, u64, &str)]) {
     for (figure, value, unit) in figures {
         println!("figure {figure} {value} {unit}");

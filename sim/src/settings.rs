@@ -8,6 +8,7 @@ use rand::Rng as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 
+use crate::mutation::Mutation;
 use crate::net::Weather;
 use crate::plant::Plant;
 
@@ -63,7 +64,8 @@ pub struct Settings {
 
 impl Settings {
     /// Chooses the settings at random. With `short`, the phase of faults lasts a quarter as long.
-    pub fn draw(random: &mut StdRng, plant: Option<Plant>, short: bool) -> Settings {
+    pub fn draw(random: &mut StdRng, mutation: Option<Mutation>, short: bool) -> Settings {
+        let plant = mutation.and_then(Mutation::plant);
         let (ttl, lease, interval) = *TIMINGS.choose(random).unwrap_or(&TIMINGS[0]);
         let timing = Timing {
             election_ttl: Duration::from_secs(ttl),
@@ -81,7 +83,7 @@ impl Settings {
         // Disabled rules and most planted bugs break the lease protocol, which fencing mode would mask.
         let fencing = match plant {
             Some(plant) => plant.needs_fencing(),
-            None => random.random_bool(0.25) && !cfg!(feature = "mutations"),
+            None => random.random_bool(0.25) && mutation.is_none(),
         };
         let mut settings = Settings {
             replicas: if random.random_bool(0.15) { 2 } else { 3 },
@@ -112,8 +114,9 @@ impl Settings {
 /// Returns the number of followers that a seed's regions begin with: 1 or 2 in every third seed, and
 /// otherwise 0. `always` gives followers to every seed. Disabled rules and most planted bugs concern writers,
 /// so their runs have no followers.
-pub fn initial_followers(seed: u64, plant: Option<Plant>, always: bool) -> u32 {
-    let by_seed = seed.is_multiple_of(3) && !cfg!(feature = "mutations");
+pub fn initial_followers(seed: u64, mutation: Option<Mutation>, always: bool) -> u32 {
+    let by_seed = seed.is_multiple_of(3) && mutation.is_none();
+    let plant = mutation.and_then(Mutation::plant);
     match (always || plant.map_or(by_seed, Plant::needs_followers), seed % 4) {
         (false, _) => 0,
         (true, 0) => 2,

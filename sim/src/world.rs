@@ -20,6 +20,7 @@ use crate::etcd::{Commit, MEMBERS, ModelEtcd};
 use crate::fault::{Action, Fault, Plan};
 use crate::host::{Host, HostClock};
 use crate::invariant::decoded;
+use crate::mutation::Mutation;
 use crate::net::Net;
 use crate::operator::{Desk, Operator};
 use crate::plant::Plant;
@@ -99,9 +100,10 @@ pub struct World {
 
 impl World {
     /// Creates the cluster of a seed. Its processes first run in the first tick.
-    pub fn new(seed: u64, trace: Trace, plant: Option<Plant>, short: bool, followers: u32) -> World {
+    pub fn new(seed: u64, trace: Trace, mutation: Option<Mutation>, short: bool, followers: u32) -> World {
         let mut random = StdRng::seed_from_u64(seed);
-        let settings = Settings { followers, ..Settings::draw(&mut random, plant, short) };
+        let settings = Settings { followers, ..Settings::draw(&mut random, mutation, short) };
+        let plant = settings.plant;
         let net = Net::new(random.random(), settings.weather, trace.clone());
         let etcd = ModelEtcd::new(random.random());
         etcd.plant(plant);

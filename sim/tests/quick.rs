@@ -1,7 +1,5 @@
-//! A fixed set of seeds, fifty fresh ones, that a seed is one run and no other, and that planted mistakes are found.
-//!
-//! Faults happen for a shorter time here than with `make sim`, and a debug build is slower: what takes a thousand seeds to show is
-//! for that one.
+//! Runs the simulation on a few seeds with `--short`. `make test` runs six fixed seeds, `make test-all` adds the module `sampled`,
+//! and `make deep-proof` runs 200 seeds of full length.
 
 // A test fails by panicking.
 #![allow(clippy::unwrap_used, clippy::panic)]
@@ -11,63 +9,22 @@ use std::process::{Command, Output};
 use metasrv_core::guard::Rule;
 use metasrv_sim::mutation::Mutation;
 
+/// Runs the simulator, and returns its result and its standard output. Also prints its standard error.
 fn sim(arguments: &[&str]) -> (Output, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_sim")).args(arguments).output().unwrap();
+    eprint!("{}", String::from_utf8_lossy(&output.stderr));
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
     (output, said)
 }
 
-/// So many seeds: as the environment says, or fifty.
-fn seeds() -> String {
-    std::env::var("METASRV_SIM_SEEDS").unwrap_or_else(|_| "50".to_owned())
-}
-
-/// Goal: a failing seed fails again. Method: two runs of one seed, in processes of their own; the hash takes in every chunk
-/// that arrived, with its bytes and its time, and every line that was logged.
-#[test]
-fn the_same_seed_is_the_same_run() {
-    let run = |seed| sim(&["--seed", seed, "--json", "--short"]).1;
-    let first = run("1");
-    assert!(first.contains("\"hash\""), "{first}");
-    assert_eq!(first, run("1"));
-    assert_ne!(first, run("7"));
-}
-
-/// Goal: what is known to hold goes on holding. Method: a fixed set of seeds.
+/// Goal: seeds that passed before still pass. Method: seeds 1 to 6.
 #[test]
 fn fixed_seeds_hold() {
     let (output, said) = sim(&["--from", "1", "--seeds", "6", "--short"]);
     assert!(output.status.success(), "{said}");
 }
 
-/// Goal: the renewal lane works in the simulation, and its faults alone cost nothing. Method: a minute of them.
-#[test]
-fn bad_datagrams_end_no_lease() {
-    let (output, said) = sim(&["--seed", "1", "--short", "--steady", "1"]);
-    assert!(output.status.success() && !said.contains("sim_lane_renewals 0 "), "{said}");
-    assert!(said.contains("sim_lane_suspicions 0 "), "{said}");
-}
-
-/// Goal: to find what nobody has thought of. Method: seeds that are others each time; the output names them, and a command for each
-/// that fails.
-#[test]
-fn fresh_seeds_hold() {
-    let (output, said) = sim(&["--seeds", &seeds(), "--short"]);
-    println!("{said}");
-    assert!(output.status.success(), "{said}");
-}
-
-/// Goal: the simulation finds what it is there for, and says how to see it again. Method: a store that compares no fence; in one
-/// of a few seeds an older leader writes after a newer one.
-#[test]
-fn a_planted_mistake_is_found() {
-    let planted = ["--seeds", "100", "--from", "1", "--short", "--without", "unfenced", "--fail-fast"];
-    let (output, said) = sim(&planted);
-    assert!(!output.status.success(), "nothing was found: {said}");
-    assert!(said.contains("again: make sim SEED="), "{said}");
-}
-
-/// Goal: a program that is built as usual has all rules. Method: one is asked to run without a rule, and refuses.
+/// Goal: an ordinary build cannot disable a safety rule. Method: ask it to, and expect a refusal.
 #[test]
 fn no_rule_can_be_removed_as_it_is_built() {
     let output = Command::new(env!("CARGO_BIN_EXE_sim"))
@@ -79,7 +36,17 @@ fn no_rule_can_be_removed_as_it_is_built() {
     assert!(why.contains("WritesAreFenced cannot be removed here"), "{why}");
 }
 
-/// The first two cells of each row in the table of mutations on a page of sim/docs.
+/// Goal: a run that exits without an outcome does not detect a mutation. Method: every run of an ordinary build exits that way
+/// when it is asked to disable a rule.
+#[test]
+fn a_crash_detects_no_mutation() {
+    let (output, said) = sim(&["--mutations", "--without", "WritesAreFenced"]);
+    assert!(!output.status.success() && said.contains("| **nothing** |"), "{said}");
+    let why = String::from_utf8_lossy(&output.stderr);
+    assert!(why.contains("seed 1: the run crashed") && why.contains("again: make sim SEED=1 "), "{why}");
+}
+
+/// Returns the first two cells of each row in the table of mutations on a page of sim/docs.
 fn rows(page: &str) -> Vec<(String, String)> {
     let book = std::fs::read_to_string(format!("{}/docs/{page}", env!("CARGO_MANIFEST_DIR"))).unwrap();
     let (_, table) = book.split_once("| mutation |").unwrap_or_else(|| panic!("{page} has no table"));
@@ -90,8 +57,8 @@ fn rows(page: &str) -> Vec<(String, String)> {
     table.lines().skip(2).take_while(|line| line.starts_with("| `")).map(cells).collect()
 }
 
-/// Goal: sim/docs says of each rule and each mistake what finds it. Method: the names and what they stand for, in the tables
-/// of the simulation and of the tests; what the script tries.
+/// Goal: sim/docs lists every mutation. Method: compare its two tables, and the rules that `tools/mutations-of-tests.sh` tries,
+/// with the code.
 #[test]
 fn the_book_lists_every_mutation() {
     let simulated = Mutation::all().map(|mutation| (format!("`{}`", mutation.name()), mutation.says()));
@@ -103,4 +70,68 @@ fn the_book_lists_every_mutation() {
     let tried: Vec<&str> =
         script.lines().filter_map(|line| line.strip_prefix("try ")?.split(' ').next()).collect();
     assert_eq!(tried, Rule::TESTS.iter().map(|rule| rule.name()).collect::<Vec<_>>());
+}
+
+mod sampled {
+    use metasrv_sim::plant::Plant;
+
+    use super::sim;
+
+    /// Goal: a failing seed fails again. Method: compare the hashes of two runs of one seed, and of a run of another seed.
+    #[test]
+    fn the_same_seed_is_the_same_run() {
+        let run = |seed| sim(&["--seed", seed, "--json", "--short"]).1;
+        let first = run("1");
+        assert!(first.contains("\"hash\""), "{first}");
+        assert_eq!(first, run("1"));
+        assert_ne!(first, run("7"));
+    }
+
+    /// Goal: leases are renewed over UDP, and faults of datagrams alone cause no failover. Method: a minute of such faults.
+    #[test]
+    fn bad_datagrams_end_no_lease() {
+        let (output, said) = sim(&["--seed", "1", "--short", "--steady", "1"]);
+        assert!(output.status.success() && !said.contains("sim_lane_renewals 0 "), "{said}");
+        assert!(said.contains("sim_lane_suspicions 0 "), "{said}");
+    }
+
+    /// Goal: each change to the sources meets new runs, with every kind of fault. Method: 16 seeds from the hash of the sources.
+    /// `METASRV_SIM_SEEDS` raises their number.
+    #[test]
+    fn fresh_seeds_hold() {
+        let seeds = std::env::var("METASRV_SIM_SEEDS").unwrap_or_else(|_| "16".to_owned());
+        let (output, said) = sim(&["--seeds", &seeds, "--short"]);
+        println!("{said}");
+        assert!(output.status.success(), "{said}");
+        assert!(said.starts_with(&format!("seeds {} to ", metasrv_sim::seeds::source_hash().unwrap())));
+        assert!(said.contains("this batch must include every kind of fault"), "{said}");
+    }
+
+    /// Goal: a failed batch names the violated invariant, and the command that repeats the run. Method: an etcd that ignores
+    /// the leader's fence lets an old leader write after a new one.
+    #[test]
+    fn a_planted_mistake_is_found() {
+        let planted = ["--seeds", "100", "--from", "1", "--short", "--without", "unfenced", "--fail-fast"];
+        let (output, said) = sim(&planted);
+        assert!(!output.status.success(), "nothing was found: {said}");
+        let failure = said.lines().find(|line| line.starts_with("FAILED seed ")).unwrap();
+        assert!(failure.contains(": I3 fenced writes: "), "{said}");
+        assert!(said.contains("again: make sim SEED="), "{said}");
+    }
+
+    /// Goal: invariants detect planted mistakes. Method: for each, run seeds until one violates an invariant. The other mistakes
+    /// need a rare fault, and so too many seeds for a debug build: `make mutations-of-sim` runs all of them.
+    #[test]
+    fn planted_mistakes_violate_an_invariant() {
+        for plant in [
+            Plant::OlderAccepted,
+            Plant::TakesOverAgain,
+            Plant::TakesOverNothing,
+            Plant::SplitsInPieces,
+            Plant::FollowReadsNothing,
+        ] {
+            let (output, said) = sim(&["--mutations", "--short", "--without", &plant.name()]);
+            assert!(output.status.success(), "{said}");
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! `make model`: exhausts every scope, removes every rule, makes every mistake, and prints what came of it.
+//! The command line of the model checker. Searches every scope, then checks that the searches detect every mutation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -6,23 +6,24 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
+use clap::builder::PossibleValuesParser;
 use metasrv_core_proof::guard::Rule;
 use metasrv_proof::mutation::{Mutation, SCOPES, Scope, exhaust};
 
-/// Searches the model.
+/// Model-checks the protocol
 #[derive(Parser)]
 #[command(name = "model")]
 struct Arguments {
-    /// Threads of the searches that exhaust a scope.
+    /// Number of threads in each search of the unchanged code
     #[arg(long, default_value_t = 2)]
     threads: usize,
-    /// Only the mutations.
+    /// Skip the searches of the unchanged code
     #[arg(long)]
     mutations: bool,
-    /// Only this scope, and the mutations that it is to find.
-    #[arg(long)]
+    /// Search only this scope, and the mutations that it must detect
+    #[arg(long, value_parser = PossibleValuesParser::new(scope_names()))]
     scope: Option<String>,
-    /// Prints the steps that lead to what each mutation breaks.
+    /// Print the steps by which each mutation violates an invariant
     #[arg(long)]
     steps: bool,
 }
@@ -31,6 +32,16 @@ impl Arguments {
     fn wants(&self, scope: Scope) -> bool {
         self.scope.as_deref().is_none_or(|name| name == scope.name)
     }
+}
+
+/// Returns the names of all scopes, including those that are searched only with a mutation.
+fn scope_names() -> BTreeSet<&'static str> {
+    SCOPES.into_iter().chain(Mutation::all().map(Mutation::scope)).map(|scope| scope.name).collect()
+}
+
+/// Formats a failure in `scope`, with the command that repeats it.
+fn failure(scope: Scope, what: &str) -> String {
+    format!("{0}: {what}\n  again: make model ARGS=\"--scope {0}\"", scope.name)
 }
 
 fn main() -> ExitCode {
@@ -48,7 +59,7 @@ fn main() -> ExitCode {
     if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Every state of every scope.
+/// Searches each scope with the unchanged code.
 fn exhaust_all(arguments: &Arguments, figures: &mut BTreeMap<String, u64>, failures: &mut Vec<String>) {
     let mut exercised = BTreeSet::new();
     let (mut states, mut took) = (0_usize, Duration::ZERO);
@@ -65,9 +76,9 @@ fn exhaust_all(arguments: &Arguments, figures: &mut BTreeMap<String, u64>, failu
         took = took.saturating_add(outcome.took);
         exercised.extend(outcome.exercised);
         if let Some(broken) = outcome.broken {
-            failures.push(format!("{}: {} after {:#?}", scope.name, broken.invariant, broken.steps));
+            failures.push(failure(scope, &format!("{} after {:#?}", broken.invariant, broken.steps)));
         }
-        failures.extend(outcome.unseen.iter().map(|what| format!("{}: never seen: {what}", scope.name)));
+        failures.extend(outcome.unseen.iter().map(|what| failure(scope, &format!("never seen: {what}"))));
     }
     let names = |rules: &BTreeSet<Rule>| rules.iter().map(|rule| rule.name()).collect::<Vec<_>>().join(", ");
     println!("rules that decided something: {}", names(&exercised));
@@ -79,7 +90,10 @@ fn exhaust_all(arguments: &Arguments, figures: &mut BTreeMap<String, u64>, failu
     figure(figures, "model_seconds", took.as_secs(), "s");
 }
 
-/// Every mutation, as one table row each.
+/// Searches for each mutation, and prints one table row for each.
+///
+/// A mutation is detected by a violated invariant, or by a required situation that a complete search no longer reaches.
+/// A panic in a search ends the program.
 fn mutate_all(arguments: &Arguments, figures: &mut BTreeMap<String, u64>, failures: &mut Vec<String>) {
     let (mut tried, mut slips, mut survived) = (0, 0, 0);
     for mutation in Mutation::all().filter(|mutation| arguments.wants(mutation.scope())) {
@@ -95,7 +109,7 @@ fn mutate_all(arguments: &Arguments, figures: &mut BTreeMap<String, u64>, failur
             None if outcome.never().is_some() => {}
             None => {
                 survived += 1;
-                failures.push(format!("{} survived", mutation.name()));
+                failures.push(failure(mutation.scope(), &format!("{} survived", mutation.name())));
             }
         }
     }
@@ -109,7 +123,7 @@ fn figure(figures: &mut BTreeMap<String, u64>, name: &str, value: u64, unit: &st
     figures.insert(name.to_owned(), value);
 }
 
-/// To `figures/COMMAND.json` in the target directory.
+/// Writes the figures to `figures/COMMAND.json` in the target directory.
 fn write(figures: &BTreeMap<String, u64>, command: &str) -> std::io::Result<PathBuf> {
     let target = std::env::var_os("CARGO_TARGET_DIR")
         .map_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join("../target"), PathBuf::from);

@@ -1,4 +1,4 @@
-//! `make sharding`: what the rules of sharding make of loads that are uneven in known ways.
+//! `make sharding`: measures how evenly sharding by load spreads several synthetic workloads.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -12,15 +12,15 @@ use metasrv_proof::sharding::{Setup, run};
 #[derive(Parser)]
 #[command(name = "sharding")]
 struct Arguments {
-    /// Seeds of each load, from 1 on.
+    /// Number of seeds for each load, starting at seed 1.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..))]
     seeds: u64,
-    /// Threads.
+    /// Number of threads.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..))]
     threads: u64,
 }
 
-/// Each load: its name, its kind, the regions at the begin, and hours.
+/// Each load's name, kind, initial number of regions, and length in hours.
 const LOADS: [(&str, Load, usize, u64); 7] = [
     ("even", Load::Even, 192, 6),
     ("zipf 1.1, new hot keys each half hour", Load::Zipf, 192, 6),
@@ -31,13 +31,13 @@ const LOADS: [(&str, Load, usize, u64); 7] = [
     ("60 % on 1 % of the range, from one region", Load::HotRange, 1, 6),
 ];
 
-/// The load whose figures are kept.
+/// The load whose results are saved as figures, and checked against the limits below.
 const HOT_RANGE: &str = "60 % on 1 % of the range, elsewhere each hour";
 
-/// With it, the hottest datanode is to have no more than this, by the mean, for 95 % of the time.
+/// Limit on the 95th percentile of the busiest datanode's load, as a multiple of the mean load.
 const MOST: f64 = 2.6;
 
-/// And no more than this share of what it has without rules.
+/// Limit on the same percentile, as a fraction of its value without sharding by load.
 const MOST_OF_STATIC: f64 = 0.4;
 
 fn main() -> ExitCode {
@@ -79,7 +79,7 @@ fn main() -> ExitCode {
     if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// The mean of all seeds.
+/// Runs every seed, and returns the mean of their reports.
 fn simulate(arguments: &Arguments, setup: impl Fn(u64) -> Setup + Sync) -> Report {
     let some = |first: u64| -> Vec<Report> {
         let seeds = (first..=arguments.seeds).step_by(arguments.threads as usize);
@@ -101,7 +101,7 @@ fn row(name: &str, rules: bool, it: &Report) -> String {
     format!("| {name} | {rules} | {average:.2} | {p95:.2} | {worst:.2} | {steps} | {regions:.0} |")
 }
 
-/// To `figures/sharding.json` in the target directory.
+/// Writes the figures to `figures/sharding.json` in the target directory.
 fn write(figures: &serde_json::Map<String, serde_json::Value>) -> std::io::Result<()> {
     let target = std::env::var_os("CARGO_TARGET_DIR")
         .map_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join("../target"), PathBuf::from);

@@ -21,6 +21,9 @@ const REAL_TIME_LIMIT: Duration = Duration::from_secs(120);
 /// A memory file system, on which syncs cost nothing.
 const TMPFS: &str = "/dev/shm";
 
+/// The beginning of the failure of a case that crashed or timed out.
+pub(super) const NO_OUTCOME: &str = "the case has no outcome";
+
 /// The result of a case. A child process prints it as its last line.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Outcome {
@@ -55,7 +58,6 @@ pub(super) fn run_case(storage: Arc<dyn Storage>, case: Case, echo: bool) -> std
             std::mem::forget(cluster);
         });
     })?;
-    let failed =
-        |error| Outcome { failure: Some(format!("the case has no outcome: {error}")), ..Outcome::default() };
+    let failed = |error| Outcome { failure: Some(format!("{NO_OUTCOME}: {error}")), ..Outcome::default() };
     Ok(outcome.recv_timeout(REAL_TIME_LIMIT).unwrap_or_else(failed))
 }

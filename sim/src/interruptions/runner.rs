@@ -10,8 +10,12 @@ use clap::{Parser, ValueEnum as _};
 use super::Storage;
 use super::case::{Case, Change, Fault, Fencing};
 use super::mutations;
-use super::process::{Outcome, run_case};
-use crate::seeds::figures;
+use super::process::{NO_OUTCOME, Outcome, run_case};
+use crate::run::PANICKED;
+use crate::seeds::{figures, source_hash};
+
+/// The beginning of the failure of a case whose fault struck before another operation than planned.
+const NOT_REPEATABLE: &str = "not repeatable";
 
 #[derive(Parser)]
 #[command(
@@ -24,6 +28,9 @@ struct Arguments {
     /// Run only every Nth of the matching cases
     #[arg(long, default_value_t = NonZeroUsize::MIN, value_name = "N")]
     every: NonZeroUsize,
+    /// With --every: begin at this case, modulo N [default: a hash of the sources]
+    #[arg(long, requires = "every")]
+    offset: Option<u64>,
     /// Run one case in this process, and print its trace
     #[arg(long, conflicts_with_all = ["only", "mutations", "list"])]
     case: Option<Case>,
@@ -76,16 +83,18 @@ fn run_here(storage: Arc<dyn Storage>, case: Case, json: bool) -> Result<bool, S
 }
 
 fn run_all(arguments: &Arguments) -> Result<bool, String> {
-    let cases: Vec<Planned> =
-        plan(&arguments.only, None)?.into_iter().step_by(arguments.every.get()).collect();
+    let cases = plan(&arguments.only, None)?;
+    // With fewer cases than N, the sample must still contain one.
+    let step = arguments.every.get().min(cases.len());
+    let offset = if step == 1 { 0 } else { arguments.offset.map_or_else(source_hash, Ok)? % step as u64 };
+    let cases: Vec<Planned> = cases.into_iter().skip(offset as usize).step_by(step).collect();
     if arguments.list {
         cases.iter().for_each(|planned| println!("{} {}", planned.case, planned.place()));
         return Ok(true);
     }
-    let program = std::env::args().next().unwrap_or_default();
     let failures = run_many(&cases, arguments.jobs, None, |planned, failure| {
         let Planned { case, .. } = planned;
-        println!("FAILED {case} ({}): {failure}\n  again: {program} --case {case}", planned.place());
+        println!("FAILED {case} ({}): {failure}\n  again: {}", planned.place(), repeat_command(*case, None));
         true
     });
     println!("{} cases, {} failed", cases.len(), failures.len());
@@ -112,14 +121,24 @@ fn run_mutations(arguments: &Arguments) -> Result<bool, String> {
         let name = mutation.name();
         let cases = plan(mutation.cases, Some(&name))?;
         let is_expected = |failure: &str| failure.starts_with(mutation.failure);
-        let failures = run_many(&cases, arguments.jobs, Some(&name), |_, failure| !is_expected(failure));
-        let Some((case, _)) = failures.iter().find(|(_, failure)| is_expected(failure)) else {
-            eprintln!("failed: {name} survived the cases {}", mutation.cases);
+        let decides = |failure: &str| is_expected(failure) || is_crash(failure);
+        let failures = run_many(&cases, arguments.jobs, Some(&name), |_, failure| !decides(failure));
+        // The first such case decides. Whether later ones ran depends on the speed of the jobs.
+        let Some((case, failure)) = failures.iter().find(|(_, failure)| decides(failure)) else {
+            let again = format!("METASRV_WITHOUT={name} {} --only {}", program(), mutation.cases);
+            eprintln!("failed: {name} survived the cases {}\n  again: {again}", mutation.cases);
             survived += 1;
             continue;
         };
+        if is_crash(failure) {
+            return Err(format!(
+                "{case} without {name}: {failure}\n  again: {}",
+                repeat_command(*case, Some(&name))
+            ));
+        }
         if let Some(failure) = run_child(*case, Some("")).failure {
-            return Err(format!("{case} also fails with all rules: {failure}"));
+            let again = repeat_command(*case, None);
+            return Err(format!("{case} also fails with all rules: {failure}\n  again: {again}"));
         }
         println!("| `{name}` | `{}` | {} | {case} |", mutation.cases, mutation.failure);
     }
@@ -131,6 +150,21 @@ fn run_mutations(arguments: &Arguments) -> Result<bool, String> {
         ],
     );
     Ok(survived == 0)
+}
+
+/// Returns whether a case ended without the verdict of a check. Such a failure detects no mutation.
+fn is_crash(failure: &str) -> bool {
+    [NO_OUTCOME, NOT_REPEATABLE, PANICKED].iter().any(|start| failure.starts_with(start))
+}
+
+fn program() -> String {
+    std::env::args().next().unwrap_or_default()
+}
+
+/// Returns the shell command that runs `case` again, with the rules in `without` disabled.
+fn repeat_command(case: Case, without: Option<&str>) -> String {
+    let variable = without.map_or_else(String::new, |rules| format!("METASRV_WITHOUT={rules} "));
+    format!("{variable}{} --case {case}", program())
 }
 
 /// Makes the counting runs, and lists the cases that match `pattern`.
@@ -149,7 +183,8 @@ fn plan(pattern: &str, without: Option<&str>) -> Result<Vec<Planned>, String> {
             }
             let Outcome { failure, operations, .. } = run_child(counting, without);
             if let Some(failure) = failure {
-                return Err(format!("{counting} fails without a fault: {failure}"));
+                let again = repeat_command(counting, without);
+                return Err(format!("{counting} fails without a fault: {failure}\n  again: {again}"));
             }
             for fault in faults {
                 // An error needs an operation to fail. The other faults also strike after the last one.
@@ -206,7 +241,7 @@ impl Planned {
         let Outcome { failure, operations, .. } = run_child(self.case, without);
         let reached = operations.last();
         let diverged = self.operation.as_ref().is_some_and(|expected| Some(expected) != reached);
-        failure.or_else(|| diverged.then(|| format!("not repeatable: the fault struck before {reached:?}")))
+        failure.or_else(|| diverged.then(|| format!("{NOT_REPEATABLE}: the fault struck before {reached:?}")))
     }
 
     fn place(&self) -> String {
@@ -226,7 +261,7 @@ fn run_child(case: Case, without: Option<&str>) -> Outcome {
         Ok(serde_json::from_slice(&command.stderr(Stdio::inherit()).output()?.stdout)?)
     };
     outcome().unwrap_or_else(|error| Outcome {
-        failure: Some(format!("the case has no outcome: {error}")),
+        failure: Some(format!("{NO_OUTCOME}: {error}")),
         ..Outcome::default()
     })
 }
