@@ -1,13 +1,16 @@
 #!/bin/sh
-# Builds the programs of another commit, in debug, into DIRECTORY/debug. Its sources are laid beside them, out of the way of
-# this tree. Commits that share a BUILD_DIRECTORY compile their dependencies once.
+# Builds the programs of another commit into DIRECTORY/debug, from sources that it unpacks into DIRECTORY/source.
 #
 #   tools/build-base.sh COMMIT DIRECTORY [BUILD_DIRECTORY]
+#
+# A new BUILD_DIRECTORY starts with a copy of the libraries in this tree's target/debug, so that cargo compiles little more than
+# the commit's own crates. Several commits can share it. This tree's target/debug is only read.
 set -eu
 
 commit=${1:?a commit}
 directory=${2:?a directory}
-build=${3:-$directory}
+build=${3:-$directory/build}
+cargo=${CARGO:-cargo}
 
 here=$(cd "$(dirname "$0")/.." && pwd)
 found=$(git -C "$here" rev-parse --verify --quiet "$commit^{commit}") || {
@@ -21,24 +24,70 @@ fi
 echo "building the programs of $commit ($found) into $directory/debug"
 rm -rf "$directory/source" "$directory/built"
 mkdir -p "$directory/source" "$directory/debug" "$build"
+directory=$(cd "$directory" && pwd)
 build=$(cd "$build" && pwd)
-# Files get the time of now: cargo goes by it, and those of a commit are older than what was built of another one.
-git -C "$here" archive "$found" | tar -xm -C "$directory/source"
-# Tests make a process stand still at one point of the program, where its version can be told to.
-features=
-packages=
-for manifest in metasrv/Cargo.toml datanode/Cargo.toml datanode/reference/Cargo.toml; do
-    file=$directory/source/$manifest
-    [ -e "$file" ] || continue
-    package=$(sed -n 's/^name = "\(.*\)"$/\1/p' "$file" | head -n 1)
-    packages="$packages -p $package"
-    if grep -q '^failpoints = ' "$file"; then features="$features $package/failpoints"; fi
-done
-# Options and features are words.
-# shellcheck disable=SC2086
-(cd "$directory/source" &&
-    CARGO_TARGET_DIR="$build" "${CARGO:-cargo}" build --locked $packages --bins --features "$features")
-if [ "$build" != "$(cd "$directory" && pwd)" ]; then
-    cp "$build/debug/metasrv" "$build/debug/metactl" "$build/debug/datanode" "$directory/debug"
+
+compiled=${CARGO_TARGET_DIR:-$here/target}/debug
+if [ ! -d "$build/debug" ] && [ -d "$compiled/deps" ]; then
+    mkdir "$build/debug"
+    # Cargo compares modification times, and compiles again whatever is missing from the copy.
+    (cd "$compiled" && cp -a --parents .fingerprint build deps/lib* "$build/debug") ||
+        echo "note: not all libraries could be copied from $compiled"
 fi
+
+# The files get the current time. Otherwise cargo would take the crates of another commit with the same version for up to date.
+unpack() { git -C "$here" archive "$found" "$@" | tar -xm -C "$directory/source"; }
+unpack
+cd "$directory/source"
+
+checksums() { grep '^checksum' Cargo.lock | sort; }
+
+# Prints a lock file in which every reference to a package names its version.
+with_versions() {
+    awk -F '"' 'NR == FNR { if (/^name/) name = $2; if (/^version/) version[name] = $2; next }
+        /^ "[^ ]*",$/ { $0 = " \"" $2 " " version[$2] "\"," } { print } END { print "" }' "$1" "$1"
+}
+
+# Prints this tree's direct dependencies of the given kinds as lines of a manifest, each with the features that it is built with.
+dependencies() {
+    (cd "$here" && "$cargo" tree --quiet --locked --workspace --edges "$1" --depth 1 --no-dedupe --prefix none --format '{p} {f}') |
+        sort -u | awk -v kind="${1%,*}" 'NF && !/\(/ { gsub(/^v|\+.*/, "", $2); gsub(/[^,]+/, "\"&\"", $3)
+            printf "%s%d = { package = \"%s\", version = \"=%s\", default-features = false, features = [%s] }\n", kind, NR, $1, $2, $3 }'
+}
+
+# Cargo reuses a dependency only if its profile and its features are the same. This function gives the commit this tree's profile,
+# and a package that is never compiled, but asks for the features that this tree uses. It fails if that would change the version
+# of one of the commit's dependencies.
+match_this_tree() {
+    checksums >released-checksums
+    mkdir features && : >features/lib.rs && : >features/build.rs
+    printf '[package]\nname = "features"\nedition = "2024"\n[lib]\npath = "lib.rs"\n[dependencies]\n%s\n[build-dependencies]\n%s\n' \
+        "$(dependencies normal,dev)" "$(dependencies build)" >features/Cargo.toml
+    sed -i -e 's/^members = \[/&"features", /' -e '/^\[profile/,$d' Cargo.toml
+    awk '/^\[/ { is_dev = /^\[profile\.dev/ } is_dev' "$here/Cargo.toml" >>Cargo.toml
+    # The union of both lock files, so that cargo looks for no newer version.
+    { with_versions Cargo.lock && with_versions "$here/Cargo.lock" | awk -v RS= -v ORS='\n\n' '/\nchecksum/'; } |
+        awk -v RS= -v ORS='\n\n' -F '\n' '!seen[$2 $3]++' >merged.lock
+    mv merged.lock Cargo.lock
+    "$cargo" update --quiet --workspace && [ -z "$(checksums | comm -13 - released-checksums)" ]
+}
+
+options=$(awk -v RS= -F '"' '/^\[\[package/ && !/\nsource/ { print "--config profile.dev.package." $2 ".debug=false" }' Cargo.lock)
+if match_this_tree; then
+    options="$options -p features"
+else
+    echo "note: $commit needs other versions of its dependencies than this tree, so cargo compiles them again"
+    unpack Cargo.toml Cargo.lock
+fi
+for manifest in metasrv/Cargo.toml datanode/Cargo.toml datanode/reference/Cargo.toml examples/accounts/Cargo.toml; do
+    [ -e "$manifest" ] || continue
+    package=$(sed -n 's/^name = "\(.*\)"$/\1/p' "$manifest" | head -n 1)
+    options="$options -p $package"
+    # Tests use failpoints to pause a process.
+    if grep -q '^failpoints = ' "$manifest"; then options="$options --features $package/failpoints"; fi
+done
+# shellcheck disable=SC2086 # the options are separate words
+GIT_COMMIT=$found CARGO_INCREMENTAL=0 CARGO_TARGET_DIR="$build" "$cargo" build --locked --bins $options
+cp "$build/debug/metasrv" "$build/debug/metactl" "$build/debug/datanode" "$directory/debug"
+[ ! -d examples/accounts ] || cp "$build/debug/accounts" "$directory/debug"
 echo "$found" >"$directory/built"

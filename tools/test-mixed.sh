@@ -1,51 +1,58 @@
 #!/bin/sh
-# Runs tests of clusters in which every second process is of another version, in both orders: this version first, then the other.
-# Prints how many tests were skipped because they need newer behaviour (tests/src/upgrade/newer.rs). Fails where a test fails,
-# and where nothing of a group was run: that group would prove nothing.
+# Runs cluster tests in which every second process is of another version, in both orders: this version first, and the other first.
+# The last line counts the tests that were skipped because they need newer behaviour (tests/src/upgrade/newer.rs). The script fails
+# if a test fails, or if no test of a group ran.
 #
 #   tools/test-mixed.sh DIRECTORY GROUP...
 #
-# DIRECTORY is what tools/build-base.sh made. A group is a file of tests/tests/.
+# DIRECTORY is what tools/build-base.sh made. A group is a file of tests/tests/. MIXED_JOBS sets the number of concurrent tests.
 set -eu
 
-directory=${1:?the directory of tools/build-base.sh}
+directory=$(cd "${1:?the directory of tools/build-base.sh}" && pwd)
 shift
 [ $# -gt 0 ] || { echo 'error: no group is named: MIXED="election failover"' >&2; exit 2; }
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-export METASRV_OTHER_BIN_DIR="$directory/debug" METASRV_OTHER_SOURCE="$directory/source" METASRV_SKIPPED="$work/skipped"
-all=0 left_out=0 wrong=
-tests_of_clusters=$("${CARGO:-cargo}" test --workspace --test system --no-run --message-format=json |
+system=$("${CARGO:-cargo}" test --workspace --test system --no-run --message-format=json |
     sed -n 's/.*"name":"system".*"executable":"\([^"]*\)".*/\1/p')
-# As cargo runs them.
+[ -n "$system" ] || { echo 'error: the system tests do not build' >&2; exit 1; }
+export METASRV_OTHER_BIN_DIR="$directory/debug" METASRV_OTHER_SOURCE="$directory/source" system work
+orders='this-first other-first'
+# Cargo runs the tests in this directory too.
 cd tests
 
-for order in this-first other-first; do
-    if [ "$order" = other-first ]; then export METASRV_OTHER_FIRST=1; else unset METASRV_OTHER_FIRST; fi
-    for group in "$@"; do
-        : >"$METASRV_SKIPPED"
-        : >"$work/status"
-        # By their whole names: the runner would take a part of a name, and "datanode::" is a part of "tls_datanode::".
-        names=$("$tests_of_clusters" --list --format terse | sed -n "s/^\($group::.*\): test\$/\1/p")
-        # shellcheck disable=SC2086 # names have no blanks
-        { "$tests_of_clusters" --exact --test-threads=2 ${names:-none} 2>&1 || echo failed >"$work/status"; } | tee "$work/log"
-        # "test result: ok. 5 passed; 0 failed; …"
-        tests=$(sed -n 's/^test result: [^.]*\. \([0-9]*\) passed; \([0-9]*\) failed;.*/\1 \2/p' "$work/log" |
-            awk '{ sum += $1 + $2 } END { print sum + 0 }')
-        skipped=$(wc -l <"$METASRV_SKIPPED")
-        cat "$METASRV_SKIPPED" >>"$work/all-skipped"
-        all=$((all + tests)) left_out=$((left_out + skipped))
-        if [ -s "$work/status" ]; then wrong="$wrong
-  $group ($order): tests fail"; fi
-        if [ "$tests" -le "$skipped" ]; then wrong="$wrong
-  $group ($order): nothing was run, $skipped of $tests tests were skipped"; fi
-    done
-done
+# Runs the test $2 in the order $1, and appends "OUTCOME ORDER TEST SECONDS" to the results.
+# shellcheck disable=SC2016 # the inner shell expands the variables
+run_one='
+    if [ "$1" = other-first ]; then export METASRV_OTHER_FIRST=1; else unset METASRV_OTHER_FIRST; fi
+    export METASRV_NEEDS_NEWER="$work/$1-$2.skipped"
+    log=$work/$1-$2.log started=$(date +%s) outcome=passed
+    if ! timeout --foreground 300 "$system" --exact "$2" >"$log" 2>&1 || ! grep -q "^test result: ok. 1 passed" "$log"; then
+        outcome=FAILED
+        cat "$log"
+    elif [ -s "$METASRV_NEEDS_NEWER" ]; then
+        outcome=skipped
+    fi
+    echo "$outcome $1 $2 $(($(date +%s) - started))s" | tee -a "$work/results"'
 
-sort -u "$work/all-skipped"
-echo "tests beside the other version: $((all - left_out)) run, $left_out skipped because they need newer behaviour"
-if [ -n "$wrong" ]; then
-    echo "error:$wrong" >&2
-    exit 1
-fi
+: >"$work/results"
+"$system" --list --format terse >"$work/tests"
+# The tests mostly wait for leases and elections, so six of them fit on two cores.
+for group; do
+    for order in $orders; do sed -n "s/^\($group::.*\): test\$/$order \1/p" "$work/tests"; done
+done | xargs -r -n 2 -P "${MIXED_JOBS:-6}" sh -c "$run_one" sh
+
+wrong=$(
+    grep '^FAILED' "$work/results" || true
+    for group; do
+        for order in $orders; do
+            grep -Eq "^(passed|FAILED) $order $group::" "$work/results" || echo "$group ($order): no test ran"
+        done
+    done
+)
+find "$work" -name '*.skipped' -exec cat {} + | sort -u
+[ -z "$wrong" ] || printf 'error:\n%s\n' "$wrong" >&2
+echo "tests beside the other version: $(grep -vc '^skipped' "$work/results") run," \
+    "$(grep -c '^skipped' "$work/results") skipped because they need newer behaviour"
+[ -z "$wrong" ]
