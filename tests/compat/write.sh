@@ -4,7 +4,7 @@
 #   tests/compat/write.sh DIRECTORY [INTO]
 #
 # DIRECTORY is what `tools/build-base.sh COMMIT DIRECTORY` made. INTO is the release's directory, from the top of the
-# repository: tests/compat for 2e0ff25, which is the default. It takes a few minutes, and needs etcd.
+# repository: tests/compat for 2e0ff25, which is the default. It takes a few minutes, and needs etcd and PostgreSQL.
 set -eu
 
 directory=${1:?the directory of tools/build-base.sh}

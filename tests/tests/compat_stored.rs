@@ -1,10 +1,13 @@
 //! What the released version has stored opens with today's programs: an etcd in the middle of its work, a snapshot, an embedded store, the
-//! directories of datanodes. `tests/compat/README.md` says who wrote it.
+//! directories of datanodes, a bucket and a PostgreSQL database. `tests/docs/compat-fixtures.md` says who wrote it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use datanode::RegionId;
+use datanode::shard::ChangeLog as _;
+use datanode_postgres::Postgres;
 use metasrv_proto::admin::{EventsRecord, NodeOrderRecord, RouteRecord};
 use metasrv_tests::binaries::{Programs, binary};
 use metasrv_tests::etcd::Etcd;
@@ -12,6 +15,8 @@ use metasrv_tests::metactl::{self, Run};
 use metasrv_tests::ports::free_port;
 use metasrv_tests::process::Process;
 use metasrv_tests::replica::Replica;
+use metasrv_tests::shard::database::Database;
+use metasrv_tests::upgrade::stored::accounts::{Accounts, DEPOSITS};
 use metasrv_tests::upgrade::stored::disk::{get, put, puts, unpack};
 use metasrv_tests::upgrade::stored::etcd::states;
 use metasrv_tests::upgrade::stored::keyspaces::PUTS;
@@ -25,11 +30,28 @@ use tempfile::TempDir;
 /// What earlier terms granted ends, procedures end; room for a loaded machine.
 const LONG: Duration = Duration::from_secs(60);
 
-/// The data of commit 2e0ff25.
-const FIRST: &str = "compat/stored";
+/// Defines a module with a release's tests. Each calls the function of the same name with the folder of the release's data.
+macro_rules! release {
+    ($module:ident, $folder:literal: $($test:ident),+) => {
+        mod $module {
+            $(#[tokio::test(flavor = "multi_thread")]
+            async fn $test() {
+                super::$test($folder).await;
+            })+
+        }
+    };
+}
 
-/// The data of commit 4e1560b.
-const SECOND: &str = "compat/4e1560b/stored";
+release!(of_2e0ff25, "compat/stored":
+    an_etcd_at_work_is_taken_over, a_half_undone_migration_is_undone, a_restore_is_finished, the_disks_open);
+release!(of_4e1560b, "compat/4e1560b/stored":
+    an_etcd_at_work_is_taken_over, a_half_undone_migration_is_undone, a_restore_is_finished, the_disks_open,
+    keyspaces_in_an_embedded_store_open, keyspaces_in_an_etcd_open, keyspaces_in_a_snapshot_are_restored,
+    a_restore_across_splits_warns_of_hidden_writes);
+release!(of_0d3ef40, "compat/0d3ef40/stored":
+    an_etcd_at_work_is_taken_over, a_half_undone_migration_is_undone, a_restore_is_finished, the_disks_open,
+    keyspaces_in_an_embedded_store_open, keyspaces_in_an_etcd_open, keyspaces_in_a_snapshot_are_restored,
+    a_restore_across_splits_recovers_them, keyspaces_in_a_bucket_open, accounts_in_postgres_open);
 
 fn kept(release: &str, name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(release).join(name)
@@ -93,7 +115,7 @@ impl Today {
         let found = self.say("fsck").await;
         assert_eq!(found.code, 0, "{found:?}");
         let balance = self.say("balance show").await;
-        assert_eq!(balance.json()["mode"], "advise", "a released installation does not start to balance");
+        assert_eq!(balance.json()["mode"], "advise", "an upgrade does not change the balancing mode");
     }
 }
 
@@ -165,24 +187,17 @@ async fn take_over(release: &str, name: &str, at_work: &[&str]) {
 
 /// Goal: today's leader takes over whatever the released one had under way, finishes or undoes it, and moves nothing else. Method: all keys
 /// of an etcd with every kind of record, written down at a moment at which migrations stood in each state that is stored.
-#[tokio::test(flavor = "multi_thread")]
-async fn an_etcd_of_the_released_version_at_work_is_taken_over() {
-    take_over(FIRST, "at-work.txt", &AT_WORK).await;
+async fn an_etcd_at_work_is_taken_over(release: &str) {
+    take_over(release, "at-work.txt", &AT_WORK).await;
 }
 
 /// Goal: the same of a migration that is undone, and whose source still has to get its region back.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_migration_that_the_released_version_was_undoing_is_undone() {
-    take_over(FIRST, "half-undone.txt", &["undoing, owes an epoch"]).await;
+async fn a_half_undone_migration_is_undone(release: &str) {
+    take_over(release, "half-undone.txt", &["undoing, owes an epoch"]).await;
 }
 
 /// Goal: a snapshot of the released version is whole, and today's `metactl` finishes a restore that the released one had begun.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_restore_that_the_released_version_began_is_finished() {
-    finish_restore(FIRST).await;
-}
-
-async fn finish_restore(release: &str) {
+async fn a_restore_is_finished(release: &str) {
     let snapshot = kept(release, "metasrv.snapshot").display().to_string();
     let shown = metactl::bare(&format!("snapshot show {snapshot} -o json")).await.json();
     assert_eq!(shown["findings"], Value::Array(Vec::new()), "{shown}");
@@ -201,14 +216,8 @@ async fn finish_restore(release: &str) {
 
 /// Goal: after a power failure of the whole cluster, today's programs start on what the released ones left: the embedded store, and datanodes
 /// with a shared directory and without. Every put that was acknowledged is found, and regions are written to again.
-#[tokio::test(flavor = "multi_thread")]
-async fn what_was_on_the_disks_of_a_released_cluster_opens() {
-    open_disks(FIRST).await;
-}
-
-async fn open_disks(release: &str) {
-    let directory = tempfile::tempdir().unwrap();
-    unpack(&kept(release, "embedded.tar.gz"), directory.path()).await;
+async fn the_disks_open(release: &str) {
+    let directory = unpacked(release, "embedded.tar.gz").await;
     let acknowledged: Vec<Put> = puts(directory.path());
     assert!(acknowledged.len() > 30, "{} puts only", acknowledged.len());
     let today = Today::start(&["--embedded", "embedded"], directory);
@@ -246,48 +255,28 @@ async fn open_disks(release: &str) {
     today.is_sound().await;
 }
 
-/// Goal and method: as for the etcd of 2e0ff25.
-#[tokio::test(flavor = "multi_thread")]
-async fn an_etcd_of_4e1560b_at_work_is_taken_over() {
-    take_over(SECOND, "at-work.txt", &AT_WORK).await;
-}
-
-/// Goal and method: as for the migration of 2e0ff25.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_migration_that_4e1560b_was_undoing_is_undone() {
-    take_over(SECOND, "half-undone.txt", &["undoing, owes an epoch"]).await;
-}
-
-/// Goal and method: as for the restore of 2e0ff25.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_restore_that_4e1560b_began_is_finished() {
-    finish_restore(SECOND).await;
-}
-
-/// Goal and method: as for the disks of 2e0ff25.
-#[tokio::test(flavor = "multi_thread")]
-async fn what_was_on_the_disks_of_4e1560b_opens() {
-    open_disks(SECOND).await;
-}
-
-async fn unpack_keyspaces(archive: &str) -> TempDir {
+async fn unpacked(release: &str, archive: &str) -> TempDir {
     let directory = tempfile::tempdir().unwrap();
-    unpack(&kept(SECOND, archive), directory.path()).await;
+    unpack(&kept(release, archive), directory.path()).await;
     directory
 }
 
 /// Starts the three datanodes of an archive with keyspaces.
 fn start_datanodes(today: &Today) -> [Process; 3] {
+    let regions = today.directory.path().join("regions");
+    let is_bucket = regions.join("db").exists();
+    let storage =
+        format!("{}{}", if is_bucket { "--storage file://" } else { "--shared " }, regions.display());
     [1, 2, 3].map(|id| {
         let (data, metasrv, port) = (format!("datanode-{id}"), today.replica.addr(), free_port());
         let line = format!(
-            "run --node-id {id} --metasrv {metasrv} --grpc-addr 127.0.0.1:{port} --data {data} --shared regions"
+            "run --node-id {id} --metasrv {metasrv} --grpc-addr 127.0.0.1:{port} --data {data} {storage}"
         );
         Process::start(&data, &binary("datanode"), line.split(' '), today.directory.path())
     })
 }
 
-/// Returns a user who expects the puts that 4e1560b has acknowledged.
+/// Returns a user who expects the writes that the release has acknowledged.
 fn user_of(today: &Today) -> User {
     let mut user = User::new(&Programs::default(), &[today.replica.addr()]);
     user.load(&today.directory.path().join(PUTS));
@@ -297,7 +286,7 @@ fn user_of(today: &Today) -> User {
 
 /// Checks the settings and every key of an archive with keyspaces. Then merges and splits across the old boundaries, restarts the
 /// datanodes so that they read files with frames of both versions, and checks every key again.
-async fn reshape_keyspaces(today: Today) {
+async fn reshape_keyspaces(release: &str, today: Today) {
     today.leads().await;
     let datanodes = start_datanodes(&today);
     today.settled().await;
@@ -314,8 +303,22 @@ async fn reshape_keyspaces(today: Today) {
     let starts: Vec<Value> =
         today.rows("keyspace show users").await.iter().map(|row| row["start"].clone()).collect();
     assert_eq!(starts, [Value::Null, "d".into(), "j".into()]);
+    let deleted = user.acknowledged.values().flatten().filter(|(_, value)| value.is_none()).count();
+    let has_followers = !release.contains("4e1560b");
+    assert_eq!(deleted > 0, has_followers, "deletes and followers came with the same release");
+    if has_followers {
+        eventually(LONG, "the stored followers are warm again", async || {
+            let regions = today.rows("region list").await;
+            let followers = regions.iter().flat_map(|region| region["followers"].as_array().unwrap());
+            // One for each of the three regions of `orders`, and two for each of the two regions in the group `logs`.
+            let warm = followers.filter(|follower| follower["state"] == "warm").count();
+            if warm == 7 { Ok(()) } else { Err(format!("{regions:?}")) }
+        })
+        .await;
+    }
     user.check().await;
     user.write("opened").await;
+    user.delete("split-g").await;
     user.move_all_to(3).await;
     user.reshape("merge", "j", 0x60).await;
     user.reshape("split", "m", 0x80).await;
@@ -324,27 +327,34 @@ async fn reshape_keyspaces(today: Today) {
     let _datanodes = start_datanodes(&today);
     user.check().await;
     today.is_sound().await;
+    let default = user.metactl("balance reset").await;
+    assert_eq!(default["mode"], if has_followers { "on" } else { "advise" }, "{default}");
 }
 
-/// Goal: the keyspaces in an embedded store of 4e1560b open whole, with their unfinished splits and merges, and can be split and
-/// merged again. Method: [`reshape_keyspaces`].
-#[tokio::test(flavor = "multi_thread")]
-async fn keyspaces_in_an_embedded_store_of_4e1560b_open_and_can_be_reshaped() {
-    let directory = unpack_keyspaces("keyspaces-embedded.tar.gz").await;
-    reshape_keyspaces(Today::start(&["--embedded", "embedded"], directory)).await;
+/// Goal: the keyspaces in an embedded store open whole, with their unfinished splits and merges, and can be split and merged again.
+/// Method: [`reshape_keyspaces`].
+async fn keyspaces_in_an_embedded_store_open(release: &str) {
+    let directory = unpacked(release, "keyspaces-embedded.tar.gz").await;
+    reshape_keyspaces(release, Today::start(&["--embedded", "embedded"], directory)).await;
+}
+
+/// Goal and method: the same for regions in a bucket.
+async fn keyspaces_in_a_bucket_open(release: &str) {
+    let directory = unpacked(release, "keyspaces-bucket.tar.gz").await;
+    reshape_keyspaces(release, Today::start(&["--embedded", "embedded"], directory)).await;
 }
 
 /// Goal and method: the same for the records of an etcd.
-#[tokio::test(flavor = "multi_thread")]
-async fn keyspaces_in_an_etcd_of_4e1560b_open_and_can_be_reshaped() {
-    let directory = unpack_keyspaces("keyspaces-etcd.tar.gz").await;
+async fn keyspaces_in_an_etcd_open(release: &str) {
+    let directory = unpacked(release, "keyspaces-etcd.tar.gz").await;
     let (etcd, _etcd_directory) = etcd_with(&Records::read(&directory.path().join("records.txt"))).await;
-    reshape_keyspaces(Today::start(&["--etcd-endpoints", &etcd.endpoints().join(",")], directory)).await;
+    let today = Today::start(&["--etcd-endpoints", &etcd.endpoints().join(",")], directory);
+    reshape_keyspaces(release, today).await;
 }
 
 /// Restores a snapshot of `keyspaces-etcd.tar.gz` into an embedded store, and starts a replica on it.
-async fn restore_keyspaces(snapshot: &str) -> Today {
-    let directory = unpack_keyspaces("keyspaces-etcd.tar.gz").await;
+async fn restore_keyspaces(release: &str, snapshot: &str) -> Today {
+    let directory = unpacked(release, "keyspaces-etcd.tar.gz").await;
     let top = directory.path().display();
     let line = format!("snapshot restore {top}/{snapshot} --embedded {top}/embedded --yes --wait 2s -o json");
     metactl::bare(&line).await.json();
@@ -352,16 +362,58 @@ async fn restore_keyspaces(snapshot: &str) -> Today {
 }
 
 /// Goal and method: the same for a snapshot that has the latest ranges.
-#[tokio::test(flavor = "multi_thread")]
-async fn keyspaces_in_a_snapshot_of_4e1560b_are_restored_and_can_be_reshaped() {
-    reshape_keyspaces(restore_keyspaces("latest.snapshot").await).await;
+async fn keyspaces_in_a_snapshot_are_restored(release: &str) {
+    reshape_keyspaces(release, restore_keyspaces(release, "latest.snapshot").await).await;
+}
+
+/// Goal: a restore finds later splits and merges in the ranges that the release recorded, and so loses no write. Method: the snapshot
+/// that was saved after the first split.
+async fn a_restore_across_splits_recovers_them(release: &str) {
+    let today = restore_keyspaces(release, "early.snapshot").await;
+    today.leads().await;
+    let _datanodes = start_datanodes(&today);
+    today.settled().await;
+    let mut user = user_of(&today);
+    user.check().await;
+    user.reshape("split", "m", 0x80).await;
+}
+
+/// Goal: the example opens its database with every balance and deposit id, and both versions encode the change log alike. Method: a
+/// deposit is repeated, and a new one is withdrawn again, which must log the same bytes as the release's last deposit.
+async fn accounts_in_postgres_open(release: &str) {
+    let (directory, database) = (unpacked(release, "accounts.tar.gz").await, Database::start());
+    database.execute(&std::fs::read_to_string(directory.path().join("database.sql")).unwrap()).await;
+    let store = Postgres::connect(&database.url(), "").await.unwrap();
+    let today = Today::start(&["--embedded", "embedded"], directory);
+    today.leads().await;
+    let regions = today.rows("region list").await;
+    let last_changes = async || {
+        let mut changes = Vec::new();
+        for region in regions.iter().map(|row| RegionId(row["region_id"].as_u64().unwrap())) {
+            let end = store.read_log(region, None).await.unwrap().head.unwrap().end.unwrap();
+            changes.push(store.read_log(region, Some(end.index - 1)).await.unwrap().entries.remove(0).change);
+        }
+        changes
+    };
+    let released = last_changes().await;
+    assert_eq!(released.len(), 2);
+    let accounts =
+        Accounts::start(&Programs::default(), &today.replica.addr(), &database, today.directory.path());
+    accounts.expect("GET", "?max_age_ms=5000", "", 10 * DEPOSITS).await;
+    for id in 1..=DEPOSITS {
+        accounts.expect("PUT", &format!("/deposits/{id}"), "10", 10 * DEPOSITS).await;
+    }
+    accounts.expect("PUT", "/deposits/new", "7", 10 * DEPOSITS + 7).await;
+    assert_ne!(last_changes().await, released);
+    accounts.expect("PUT", "/deposits/back", "-7", 10 * DEPOSITS).await;
+    assert_eq!(last_changes().await, released);
+    today.is_sound().await;
 }
 
 /// Goal: 4e1560b recorded no ranges, so a restore across its splits and merges cannot be checked, and must say so. Method: the snapshot
 /// that was saved after the first split.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_restore_across_splits_of_4e1560b_warns_of_hidden_writes() {
-    let today = restore_keyspaces("early.snapshot").await;
+async fn a_restore_across_splits_warns_of_hidden_writes(release: &str) {
+    let today = restore_keyspaces(release, "early.snapshot").await;
     today.leads().await;
     let _datanodes = start_datanodes(&today);
     today.settled().await;

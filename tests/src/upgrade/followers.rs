@@ -6,8 +6,8 @@ use metasrv_client::MetaClient;
 
 use super::keyspaces::{ask, queue};
 use crate::binaries::Programs;
-use crate::chaos::follower::copies::{datanode_status, wait_until_warm};
 use crate::cluster::Cluster;
+use crate::copies::{datanode_status, wait_until_warm};
 use crate::object::client::{Keyspace, Writers};
 use crate::wait::eventually;
 

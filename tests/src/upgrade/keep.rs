@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::stored::{disk, etcd, keyspaces};
+use super::stored::{accounts, disk, etcd, keyspaces};
 use super::surface;
 use crate::binaries::Programs;
 
@@ -32,6 +32,9 @@ pub async fn keep(old: &Path, sources: &Path, into: &Path) {
     disk::write(&programs, &stored.join("embedded.tar.gz")).await;
     if stable["commands.txt"].contains(surface::KEYSPACES) {
         keyspaces::write(&programs, &stored).await;
+    }
+    if programs.path("accounts").exists() {
+        accounts::write(&programs, &stored.join("accounts.tar.gz")).await;
     }
     etcd::write(&programs, &stored).await;
 }

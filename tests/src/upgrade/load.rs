@@ -13,14 +13,14 @@ use metasrv_proto::admin::{CordonNodeRequest, CreateRegionsRequest, DropRegionRe
 use tokio::sync::watch;
 
 use super::calls::Calls;
-use crate::chaos::ledger::Ledger;
-use crate::chaos::nodes::{Nodes, SharedLedger, look};
-use crate::chaos::region::book::Book;
-use crate::chaos::region::writer::Writers;
-use crate::chaos::servers::Routes;
 use crate::cluster::{Cluster, ELECTED};
 use crate::place::Place;
 use crate::wait::{eventually, now};
+use crate::workload::Routes;
+use crate::workload::book::Book;
+use crate::workload::ledger::Ledger;
+use crate::workload::nodes::{Nodes, SharedLedger, look};
+use crate::workload::writer::Writers;
 
 /// Ids of datanodes that are processes begin behind this; those on the SDK begin at 1.
 pub const PROCESSES: u64 = 100;

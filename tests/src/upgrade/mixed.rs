@@ -7,16 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use metasrv_proto::admin::{CreateRegionsRequest, MigrateRegionRequest};
-use tokio::process::Command;
 
 use super::calls::Calls;
 use super::rolling::{begin_drain, cordon, drain, emptied, ready};
+use super::user::User;
 use crate::binaries::Programs;
-use crate::chaos::region::book::Book;
-use crate::chaos::region::writer::Writers;
 use crate::cluster::{Cluster, Leadership};
-use crate::metactl;
 use crate::wait::eventually;
+use crate::workload::book::Book;
+use crate::workload::writer::Writers;
 
 /// Datanodes: those with odd ids are of the leader's version.
 const NODES: u64 = 4;
@@ -160,10 +159,7 @@ impl World {
     async fn look(&self, cluster: &Cluster, versions: [&Programs; 2]) {
         for programs in versions {
             for line in LOOKS {
-                let mut command = Command::new(programs.path("metactl"));
-                command.args(line.split_whitespace()).args(["-o", "json"]);
-                command.env("METACTL_METASRV", cluster.addrs().join(",")).stdin(std::process::Stdio::null());
-                let said = metactl::run(command).await;
+                let said = User::new(programs, &cluster.addrs()).attempt(line).await;
                 assert_eq!(said.code, 0, "{}: {line}: {said:?}", programs.path("metactl").display());
             }
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::user::User;
+use super::user::{SINCE_0D3EF40, User};
 use crate::binaries::Programs;
 use crate::cluster::Cluster;
 
@@ -23,6 +23,10 @@ pub async fn run(old: &Programs, new: &Programs) {
     user.metactl("fencing on").await;
     user.create_keyspaces().await;
     split_and_merge(&mut user).await;
+    if User::new(old, &[]).has(SINCE_0D3EF40).await {
+        user.delete("created").await;
+        user.metactl("keyspace set orders --followers 1").await;
+    }
 
     cluster.replicas[first.replica].kill();
     cluster.leader_after(first.term).await;

@@ -1,12 +1,12 @@
 //! A user of keyspaces who has only `metactl` and the datanodes' gRPC service, and so works with the programs of any version.
-//! The user remembers every acknowledged put, and can check all of them.
+//! The user remembers every acknowledged put and delete, and can check all of them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use metasrv_proto::admin::key_value_client::KeyValueClient;
-use metasrv_proto::admin::{PutRequest, ScanRequest};
+use metasrv_proto::admin::{DeleteRequest, PutRequest, ScanRequest};
 use serde_json::Value;
 use tokio::process::Command;
 
@@ -25,17 +25,20 @@ const REJECTED: i32 = 5;
 /// A range keyspace and a hash keyspace.
 pub const KEYSPACES: [&str; 2] = ["users", "orders"];
 
+/// A command of `metactl` that marks a version with balancing, followers, deletes, buckets and PostgreSQL.
+pub const SINCE_0D3EF40: &str = "balance";
+
 /// The first letters of keys. Every range that the tests create contains at least one of them.
 const LETTERS: [char; 8] = ['a', 'e', 'h', 'k', 'n', 'q', 't', 'x'];
 
-/// The last acknowledged value of each key, by keyspace.
-pub type Acknowledged = BTreeMap<String, BTreeMap<String, String>>;
+/// The last acknowledged value of each key, by keyspace. A deleted key has `None`.
+pub type Acknowledged = BTreeMap<String, BTreeMap<String, Option<String>>>;
 
 /// A client of one cluster.
 pub struct User {
     metactl: PathBuf,
     replicas: String,
-    /// The puts that the cluster has acknowledged.
+    /// The writes that the cluster has acknowledged.
     pub acknowledged: Acknowledged,
 }
 
@@ -78,6 +81,11 @@ impl User {
         ended.document()
     }
 
+    /// Returns whether this version of `metactl` has a command.
+    pub async fn has(&self, command: &str) -> bool {
+        self.attempt(&format!("{command} --help")).await.code == 0
+    }
+
     /// Creates the [`KEYSPACES`] with two regions each.
     pub async fn create_keyspaces(&mut self) {
         self.metactl("keyspace create users --range --at m --wait --yes").await;
@@ -95,23 +103,32 @@ impl User {
 
     /// Adds keys to both keyspaces, and overwrites the keys that every round writes. A lost overwrite shows as an old value.
     pub async fn write(&mut self, round: &str) {
+        let known = self.acknowledged.get(KEYSPACES[0]).map_or(0, BTreeMap::len);
+        self.set(&["latest", round], Some(format!("{round}-{known}"))).await;
+    }
+
+    /// Deletes the keys that a round has added.
+    pub async fn delete(&mut self, round: &str) {
+        self.set(&[round], None).await;
+    }
+
+    async fn set(&mut self, suffixes: &[&str], value: Option<String>) {
+        let keys = suffixes.iter().flat_map(|suffix| LETTERS.map(|letter| format!("{letter}-{suffix}")));
+        let keys: Vec<String> = keys.collect();
         for keyspace in KEYSPACES {
-            let keys =
-                LETTERS.iter().flat_map(|letter| [format!("{letter}-latest"), format!("{letter}-{round}")]);
-            let keys: Vec<String> = keys.collect();
-            let value = format!("{round}-{}", self.acknowledged.get(keyspace).map_or(0, BTreeMap::len));
-            eventually(TIMEOUT, &format!("{keyspace} accepts puts"), async || {
-                for Location { key, region, addr } in self.locate(keyspace, &keys).await? {
-                    let put = PutRequest { region_id: region, key: key.into(), value: value.clone().into() };
-                    KeyValueClient::new(channel(&addr))
-                        .put(put)
-                        .await
-                        .map_err(|status| status.to_string())?;
+            eventually(TIMEOUT, &format!("{keyspace} accepts writes"), async || {
+                for Location { key, region: region_id, addr } in self.locate(keyspace, &keys).await? {
+                    let (mut client, key) = (KeyValueClient::new(channel(&addr)), key.into());
+                    let written = match value.clone().map(String::into_bytes) {
+                        Some(value) => client.put(PutRequest { region_id, key, value }).await.map(drop),
+                        None => client.delete(DeleteRequest { region_id, key }).await.map(drop),
+                    };
+                    written.map_err(|status| status.to_string())?;
                 }
                 Ok::<_, String>(())
             })
             .await;
-            let written = keys.into_iter().map(|key| (key, value.clone()));
+            let written = keys.iter().map(|key| (key.clone(), value.clone()));
             self.acknowledged.entry(keyspace.to_owned()).or_default().extend(written);
         }
     }
@@ -124,7 +141,7 @@ impl User {
                 let mut regions = BTreeMap::new();
                 for Location { key, region, addr } in self.locate(keyspace, &keys).await? {
                     let found = get(&addr, region, &key).await.map_err(|status| status.to_string())?;
-                    assert_eq!(found.as_ref(), expected.get(&key), "{keyspace}: {key} in region {region}");
+                    assert_eq!(found, expected[&key], "{keyspace}: {key} in region {region}");
                     regions.insert(region, addr);
                 }
                 let mut scanned = Vec::new();
@@ -135,7 +152,8 @@ impl User {
                     scanned.extend(pairs.iter().map(|pair| (text(&pair.key), text(&pair.value))));
                 }
                 scanned.sort();
-                assert_eq!(scanned, Vec::from_iter(expected.clone()), "scans of {keyspace}");
+                let pairs = expected.iter().filter_map(|(key, value)| Some((key.clone(), value.clone()?)));
+                assert_eq!(scanned, Vec::from_iter(pairs), "scans of {keyspace}");
                 Ok::<_, String>(())
             })
             .await;

@@ -18,6 +18,7 @@ use crate::metactl::run;
 use crate::ports::free_port;
 use crate::process::Process;
 use crate::replica::channel;
+use crate::upgrade::user::User;
 use crate::wait::eventually;
 
 /// A lease, a failover, and room for a loaded machine.
@@ -120,6 +121,9 @@ pub async fn write(programs: &Programs, archive: &Path) {
     let directory = cluster.directory().to_owned();
     let alone = Process::start("datanode-3", &programs.path("datanode"), arguments, &directory);
     cluster.connected(&[1, 2, 3]).await;
+    // Keeps the regions where they are put. Versions without this command do not balance.
+    let user = User::new(programs, &cluster.addrs());
+    user.attempt("balance advise").await;
     let mut regions = Vec::new();
     for node in 1..=3 {
         regions.extend(cluster.create_regions(2, Some(node)).await);
@@ -130,16 +134,16 @@ pub async fn write(programs: &Programs, archive: &Path) {
     write_all(&addrs, "a", &mut acknowledged).await;
     // A region that went to the other node, and processes that began anew: each left a segment of its own.
     let moved = format!("region migrate {} --to 2 --wait", addrs[0].0);
-    say(programs, &cluster, &moved).await;
+    user.metactl(&moved).await;
     addrs[0].1 = cluster.datanode(2).addr();
     write_all(&addrs, "b", &mut acknowledged).await;
     cluster.datanode(2).process.take().expect("it runs").kill();
     cluster.start_datanode(2);
     write_all(&addrs, "c", &mut acknowledged).await;
-    say(programs, &cluster, "node cordon 3 --reason its-disk-is-old").await;
+    user.metactl("node cordon 3 --reason its-disk-is-old").await;
     // The target stands still, and so does the migration. Then the power fails, everywhere at once.
     cluster.datanode(1).process().signal(Signal::STOP);
-    say(programs, &cluster, &format!("region migrate {} --to 1", addrs[2].0)).await;
+    user.metactl(&format!("region migrate {} --to 1", addrs[2].0)).await;
     for replica in &mut cluster.replicas {
         replica.kill();
     }
@@ -163,12 +167,4 @@ async fn write_all(addrs: &[(u64, String)], key: &str, acknowledged: &mut Vec<Pu
             acknowledged.push(one);
         }
     }
-}
-
-async fn say(programs: &Programs, cluster: &Cluster, line: &str) {
-    let mut command = Command::new(programs.path("metactl"));
-    command.args(line.split_whitespace()).stdin(Stdio::null());
-    command.env("METACTL_METASRV", cluster.addrs().join(","));
-    let said = run(command).await;
-    assert_eq!(said.code, 0, "metactl {line}: {said:?}");
 }

@@ -9,15 +9,15 @@ use metasrv_client::{FrontendOptions, FrontendTask, MetaClient, MetaClientConfig
 use metasrv_proto::admin::procedure_record::Kind;
 use metasrv_proto::admin::{CertifyEndRequest, EventsRecord, ProcedureRecord, certify_end_request::How};
 use metasrv_proto::meta::{NodeInfo, Role};
-use tokio::process::Command;
 
 use super::Records;
 use super::nodes::{Call, LOST, Nodes};
 use crate::binaries::Programs;
 use crate::cluster::{Cluster, ELECTED};
-use crate::metactl::{Run, run};
+use crate::metactl::Run;
 use crate::node::{FakeNode, Identity};
 use crate::space::store;
+use crate::upgrade::user::User;
 use crate::wait::{eventually, now};
 
 /// The kinds of `docs/events.md` that leave no event in the store: one is logged only, one is said of what cannot be read.
@@ -28,11 +28,14 @@ const KINDS: &str = include_str!("../../../compat/lists/events.txt");
 
 /// Writes all that is kept of an etcd.
 pub async fn write(programs: &Programs, into: &Path) {
-    let builder = Cluster::builder().replicas(2).timing("2s", "2s", "200ms");
+    // A migration whose source is silent is undone only if the source's lease outlasts the migration's 2 s pause of writes.
+    let builder = Cluster::builder().replicas(2).timing("2s", "3s", "200ms");
     let cluster = builder.programs(std::slice::from_ref(programs)).start().await;
     let nodes = Nodes::start(&cluster.addrs(), 1..=6);
     cluster.connected(&[1, 2, 3, 4, 5, 6]).await;
     let mut world = World { programs, cluster, nodes };
+    // Keeps the regions where the scenario puts them. Versions without this command do not balance.
+    world.say("balance advise").await;
     world.everything_happens().await;
     world.restored(into).await;
     world.stands(into).await;
@@ -52,10 +55,7 @@ struct World<'a> {
 
 impl World<'_> {
     async fn say(&self, line: &str) -> Run {
-        let mut command = Command::new(self.programs.path("metactl"));
-        command.args(line.split_whitespace()).args(["-o", "json"]).current_dir(self.cluster.directory());
-        command.env("METACTL_METASRV", self.cluster.addrs().join(",")).stdin(std::process::Stdio::null());
-        run(command).await
+        User::new(self.programs, &self.cluster.addrs()).attempt(line).await
     }
 
     async fn well(&self, line: &str) -> serde_json::Value {

@@ -10,21 +10,26 @@ use super::Records;
 use super::disk::pack;
 use crate::binaries::Programs;
 use crate::cluster::Cluster;
+use crate::datanode::Datanode;
 use crate::space::store;
-use crate::upgrade::user::User;
+use crate::upgrade::user::{SINCE_0D3EF40, User};
 
 /// The file in each archive that lists the acknowledged puts.
 pub const PUTS: &str = "puts.json";
 
 const DATA: [&str; 5] = ["datanode-1", "datanode-2", "datanode-3", "regions", PUTS];
 
-/// Writes `keyspaces-embedded.tar.gz` and `keyspaces-etcd.tar.gz` into a directory.
+/// Writes the archives `keyspaces-*.tar.gz` into a directory.
 pub async fn write(programs: &Programs, into: &Path) {
-    let (cluster, _) = run_until_power_fails(programs, 0).await;
+    let (cluster, user) = run_until_power_fails(programs, 0, false).await;
     let files = [&DATA[..], &["embedded"]].concat();
     pack(&into.join("keyspaces-embedded.tar.gz"), cluster.directory(), &files).await;
+    if user.has(SINCE_0D3EF40).await {
+        let (cluster, _) = run_until_power_fails(programs, 0, true).await;
+        pack(&into.join("keyspaces-bucket.tar.gz"), cluster.directory(), &files).await;
+    }
 
-    let (cluster, user) = run_until_power_fails(programs, 1).await;
+    let (cluster, user) = run_until_power_fails(programs, 1, false).await;
     save_snapshot(&cluster, &user, "latest.snapshot").await;
     let etcd = cluster.etcd.as_ref().expect("the cluster has an etcd");
     let records = Records::of(store(etcd).list("/metasrv/").await.expect("etcd lists its keys"));
@@ -33,12 +38,19 @@ pub async fn write(programs: &Programs, into: &Path) {
     pack(&into.join("keyspaces-etcd.tar.gz"), cluster.directory(), &files).await;
 }
 
-async fn run_until_power_fails(programs: &Programs, etcd_members: usize) -> (Cluster, User) {
+async fn run_until_power_fails(programs: &Programs, etcd_members: usize, is_bucket: bool) -> (Cluster, User) {
     // A long interval, so that the leader does not suspect the stopped datanodes at the end.
-    let builder = Cluster::builder().etcd(etcd_members).datanodes(3).timing("2s", "5s", "1s");
+    let builder = Cluster::builder().etcd(etcd_members).timing("2s", "5s", "1s");
     let mut cluster = builder.programs(std::slice::from_ref(programs)).start().await;
+    let url = format!("file://{}/regions", cluster.directory().display());
+    for id in 1..=3 {
+        let bucket = Vec::from_iter(is_bucket.then(|| ("DATANODE_STORAGE".to_owned(), url.clone())));
+        cluster.datanodes.push(Datanode { bucket, ..Datanode::new(id, programs.clone()) });
+        cluster.start_datanode(id);
+    }
     cluster.connected(&[1, 2, 3]).await;
     let mut user = User::new(programs, &cluster.addrs());
+    let is_newer = user.has(SINCE_0D3EF40).await;
     user.metactl("fencing on --reason a-test").await;
     user.metactl("region create --count 2 --group logs --wait").await;
     user.metactl("keyspace create dropped --range --wait --yes").await;
@@ -48,6 +60,13 @@ async fn run_until_power_fails(programs: &Programs, etcd_members: usize) -> (Clu
     user.reshape("split", "g", 0x40).await;
     save_snapshot(&cluster, &user, "early.snapshot").await;
     user.reshape("split", "s", 0xc0).await;
+    if is_newer {
+        // The values stay in the files of the regions that were split, and the merges below must not bring them back.
+        user.delete("created").await;
+        user.metactl("balance advise").await;
+        user.metactl("keyspace set orders --followers 1").await;
+        user.metactl("region set --group logs --followers 2").await;
+    }
     user.move_all_to(1).await;
     user.reshape("merge", "m", 0x80).await;
     // The region gets keys back whose old values are still in its files.
@@ -58,6 +77,9 @@ async fn run_until_power_fails(programs: &Programs, etcd_members: usize) -> (Clu
     cluster.connected(&[1, 2, 3]).await;
     user.move_all_to(2).await;
     user.reshape("split", "j", 0x60).await;
+    if is_newer {
+        user.delete("failover").await;
+    }
     user.check().await;
     user.save(&cluster.directory().join(PUTS));
 

@@ -1,6 +1,7 @@
 //! What the released programs have stored, and today's have to open: `tests/compat/stored`. Written by the released programs
 //! themselves, each while it was at work.
 
+pub mod accounts;
 pub mod disk;
 pub mod etcd;
 pub mod keyspaces;

@@ -32,10 +32,13 @@ const READS: [&str; 17] = [
     "/series?node=1",
 ];
 
+/// Reads that are pinned since 0d3ef40.
+const NEWER_READS: [&str; 4] = ["/keyspaces/users/map", "/search?q=users", "/procedures", "/balance"];
+
 const FAILING_READS: [&str; 4] = ["/nonsense", "/regions/424242", "/keyspaces/absent", "/nodes?limit=many"];
 
 /// Returns the items of a cluster whose region 1 is on datanode 1. Drains datanode 1.
-pub async fn items(programs: &Programs, cluster: &Cluster) -> BTreeSet<String> {
+pub async fn items(programs: &Programs, cluster: &Cluster, is_newer: bool) -> BTreeSet<String> {
     let mut items = BTreeSet::new();
     let api = Http::at(&cluster.replicas[0].http_addr());
     api.until("/overview", |overview| overview["verdict"] == "healthy").await;
@@ -48,7 +51,7 @@ pub async fn items(programs: &Programs, cluster: &Cluster) -> BTreeSet<String> {
         items.extend(parameters.iter().map(|parameter| format!("{name} takes {}", text(parameter))));
         items.insert(name);
     }
-    for route in READS {
+    for route in READS.iter().chain(NEWER_READS.iter().filter(|_| is_newer)) {
         record(&mut items, &format!("GET /api/v1{route}"), (200, api.until(route, |_| true).await));
     }
     for route in FAILING_READS {

@@ -117,6 +117,38 @@ const REFUSED_WITH_KEYSPACES: [&str; 8] = [
     "region accept-loss {1 --reason a-test}",
 ];
 
+/// Commands that 0d3ef40 added. They run after the console has drained datanode 1.
+const WITH_FOLLOWERS: [&str; 17] = [
+    "balance off",
+    "balance show",
+    "node uncordon {1}",
+    "region create {--count 1 --on 2 --group logs --wait}",
+    "region set {--group logs --followers 1}",
+    "region set {1 --followers 5}",
+    "region set {424242 --followers 1}",
+    "keyspace set {users --followers 1}",
+    "region unpin {1}",
+    "region unpin {424242}",
+    "region list {--no-writer}",
+    "balance advise",
+    "balance on",
+    "balance reset",
+    "fencing on {--dry-run}",
+    "snapshot confirm {--dry-run}",
+    "snapshot confirm",
+];
+
+/// Commands of `datanode` that 0d3ef40 added.
+const DATANODE_CLIENT: [&str; 7] = [
+    "datanode put --keyspace users ada lovelace",
+    "datanode get --keyspace users ada",
+    "datanode get --keyspace users ada --max-age 5s",
+    "datanode scan --keyspace users",
+    "datanode delete --keyspace users grace",
+    "datanode get --keyspace users grace",
+    "datanode get --keyspace absent ada",
+];
+
 /// Command lines of the other programs that need no cluster.
 const OTHER_PROGRAMS: [&str; 5] = [
     "metasrv config show --embedded store -o json",
@@ -162,10 +194,23 @@ impl Asked {
         for line in WITH_KEYSPACES.iter().chain(&REFUSED_WITH_KEYSPACES).chain(&["fencing off"]) {
             self.run(programs, cluster, line).await;
         }
-        for line in OTHER_PROGRAMS {
+        self.run_others(programs, cluster, &OTHER_PROGRAMS).await;
+    }
+
+    /// Adds the commands of balancing, followers and the datanode's client, on the cluster of [`Asked::keyspaces`].
+    pub async fn followers(&mut self, programs: &Programs, cluster: &Cluster) {
+        self.run_others(programs, cluster, &DATANODE_CLIENT).await;
+        for line in WITH_FOLLOWERS {
+            self.run(programs, cluster, line).await;
+        }
+    }
+
+    async fn run_others(&mut self, programs: &Programs, cluster: &Cluster, lines: &[&str]) {
+        for line in lines {
             let (program, arguments) = line.split_once(' ').expect("a program and its arguments");
             let mut command = Command::new(programs.path(program));
             command.args(arguments.split(' ')).current_dir(cluster.directory());
+            command.env("METACTL_METASRV", cluster.addrs().join(","));
             let ended = run(command).await;
             self.exits.insert(format!("{} {line}", ended.code));
             if let Ok(document) = serde_json::from_str(&ended.data) {

@@ -1,7 +1,7 @@
 //! What scripts and other programs rely on, as lists: one item a line, sorted. Of the released programs they stand in
 //! `tests/compat/lists`; a test makes them again of today's, and allows additions only.
 //!
-//! This file builds `metrics.txt`, `events.txt` and `http.txt`. The submodules build the other lists.
+//! This file builds `metrics.txt`, `events.txt`, `fields.txt` and `http.txt`. The submodules build the other lists.
 
 mod console;
 mod documents;
@@ -10,6 +10,7 @@ pub mod help;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use super::user::SINCE_0D3EF40;
 use crate::binaries::Programs;
 use crate::cluster::Cluster;
 
@@ -43,7 +44,12 @@ pub async fn lists(programs: &Programs, sources: &Path) -> Lists {
         let cluster = builder.programs(std::slice::from_ref(programs)).start().await;
         cluster.connected(&[1, 2]).await;
         asked.keyspaces(programs, &cluster).await;
-        lists.insert("console.txt", console::items(programs, &cluster).await);
+        let is_newer = commands.contains(&format!("metactl {SINCE_0D3EF40}"));
+        lists.insert("console.txt", console::items(programs, &cluster, is_newer).await);
+        if is_newer {
+            asked.followers(programs, &cluster).await;
+            lists.insert("fields.txt", documented_fields(sources));
+        }
     }
     lists.extend([
         ("commands.txt", commands),
@@ -54,6 +60,20 @@ pub async fn lists(programs: &Programs, sources: &Path) -> Lists {
         ("events.txt", events(sources)),
     ]);
     lists
+}
+
+/// The JSON fields of `metactl` in its reference page, which is generated from the code. They include those that only a fault shows.
+fn documented_fields(sources: &Path) -> BTreeSet<String> {
+    let page = std::fs::read_to_string(sources.join("docs/metactl-json.md")).expect("the page exists");
+    let mut items = BTreeSet::new();
+    for (heading, rows) in page.split("\n### ").skip(1).filter_map(|section| section.split_once('\n')) {
+        for row in rows.lines().filter(|row| row.starts_with("| `")) {
+            let cells: Vec<&str> = row.split(" | ").collect();
+            let (field, kind) = (quoted(cells[0]).remove(0), cells[1].split(" (").next().unwrap_or_default());
+            items.extend(heading.split(", ").map(|owner| format!("{owner}: .{field} is {kind}")));
+        }
+    }
+    items
 }
 
 /// The kinds of events that the book lists and the server tells.
