@@ -3,7 +3,7 @@
 //!
 //! A region may be reassigned only when its previous holder can no longer write to it (`MoveWaitsForGrants`,
 //! `MoveWaitsForTerms`). The first matching row applies. The last row waits for the later of two deadlines,
-//! so only evidence from an earlier row shortens the wait. The model in `proof/` calls this table rule 4.
+//! so only evidence from an earlier row shortens the wait.
 //!
 //! | evidence about the process that holds the region | the region may be taken | case |
 //! | --- | --- | --- |
