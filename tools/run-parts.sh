@@ -7,11 +7,11 @@ set -u
 tools=$(dirname "$0")
 
 is_outermost=
-if [ -z "${METASRV_RESULTS:-}" ]; then
+if [ -z "${TEST_RESULTS:-}" ]; then
     is_outermost=yes
-    METASRV_RESULTS=$(mktemp) || exit
-    export METASRV_RESULTS
-    trap 'rm -f "$METASRV_RESULTS"' EXIT
+    TEST_RESULTS=$(mktemp) || exit
+    export TEST_RESULTS
+    trap 'rm -f "$TEST_RESULTS"' EXIT
 fi
 trap 'exit 130' INT TERM HUP
 
@@ -22,7 +22,7 @@ for part; do
 done
 [ -n "$is_outermost" ] || exit "$status"
 
-lines_of() { sed -n "s/^$1 /${2:-}/p" "$METASRV_RESULTS"; }
+lines_of() { sed -n "s/^$1 /${2:-}/p" "$TEST_RESULTS"; }
 if [ -n "${CI:-}" ] && [ -n "$(lines_of report)" ] && command -v python3 >/dev/null 2>&1; then
     echo
     lines_of report | tr '\n' '\0' | xargs -0 python3 "$tools/slowest-tests.py"
@@ -33,5 +33,5 @@ lines_of note 'note: ' | sort -u
 lines_of skipped 'skipped '
 lines_of failed 'FAILED '
 awk '$1 == "count" { passed += $2; failed += $3 } $1 == "skipped" { skipped++ }
-    END { printf "%d passed, %d failed, %d skipped\n", passed, failed, skipped }' "$METASRV_RESULTS"
+    END { printf "%d passed, %d failed, %d skipped\n", passed, failed, skipped }' "$TEST_RESULTS"
 exit "$status"

@@ -16,7 +16,7 @@ cargo=${CARGO:-cargo}
 cores=$(nproc)
 
 # Appends its input to the results, if there is a file for them.
-record() { cat >>"${METASRV_RESULTS:-/dev/null}"; }
+record() { cat >>"${TEST_RESULTS:-/dev/null}"; }
 
 # Runs a command that prints the output of Rust's test harness, and records its counts and failures.
 run_counted() {
@@ -33,7 +33,7 @@ if [ "${1:-}" = --runner ]; then
     program=$2
     binary=$(basename "$program" | sed 's/-[0-9a-f]*$//')
     [ "$binary" = "$(echo "$CARGO_PKG_NAME" | tr - _)" ] && is_lib=1 || is_lib=0
-    condition=$(printf '%s\n' "$METASRV_FILTER" | sed -E 's#(package|binary|test)\((/[^/]*/)\)#(\1 ~ \2)#g; s/kind\(lib\)/is_lib/g; s/ and / \&\& /g; s/ or / || /g; s/not /!/g')
+    condition=$(printf '%s\n' "$TEST_FILTER" | sed -E 's#(package|binary|test)\((/[^/]*/)\)#(\1 ~ \2)#g; s/kind\(lib\)/is_lib/g; s/ and / \&\& /g; s/ or / || /g; s/not /!/g')
     listed=$("$program" --list --format terse) || exit
     names=$(printf '%s\n' "$listed" |
         awk -v package="$CARGO_PKG_NAME" -v binary="$binary" -v is_lib="$is_lib" "sub(/: test\$/, \"\") { test = \$0; if ($condition) print }") || exit
@@ -66,7 +66,7 @@ fi || exit
 
 if [ "${NEXTEST:-}" = no ] || ! "$cargo" nextest --version >/dev/null 2>&1; then
     echo 'note the tests ran without cargo-nextest, which runs more of them at a time' | record
-    METASRV_FILTER=$filter exec "$cargo" test --no-fail-fast \
+    TEST_FILTER=$filter exec "$cargo" test --no-fail-fast \
         --config "target.'cfg(all())'.runner = ['sh', '$top/tools/run-tests.sh', '--runner']" "$@"
 fi
 

@@ -10,4 +10,4 @@ if [ -n "${CI:-}" ]; then
     exit 1
 fi
 echo "skipped $line" >&2
-[ -z "${METASRV_SKIPPED:-}" ] || echo "$line" >>"$METASRV_SKIPPED"
+[ -z "${TEST_SKIPPED:-}" ] || echo "$line" >>"$TEST_SKIPPED"

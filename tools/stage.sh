@@ -3,11 +3,11 @@
 #
 #   tools/stage.sh NAME COMMAND [ARGUMENT...]
 #
-# If METASRV_RESULTS names a file, the stage appends its results there, for the summary of tools/run-parts.sh. Each is one line:
+# If TEST_RESULTS names a file, the stage appends its results there, for the summary of tools/run-parts.sh. Each is one line:
 #
 #   count PASSED FAILED     skipped NAME: REASON     failed NAME     time TEXT     note TEXT     report JUNIT_FILE
 #
-# The command gets its own METASRV_RESULTS and METASRV_SKIPPED, so stages can be nested. A command that reports no count is one check.
+# The command gets its own TEST_RESULTS and TEST_SKIPPED, so stages can be nested. A command that reports no count is one check.
 # If NAME contains `build` or `install`, the stage only prepares checks, and counts only if it fails.
 set -u
 
@@ -21,7 +21,7 @@ trap 'exit 130' INT TERM HUP
 touch "$own/results" "$own/skipped"
 
 started=$(date +%s)
-METASRV_RESULTS=$own/results METASRV_SKIPPED=$own/skipped "$@"
+TEST_RESULTS=$own/results TEST_SKIPPED=$own/skipped "$@"
 status=$?
 seconds=$(($(date +%s) - started))
 
@@ -30,7 +30,7 @@ label=$name
 line=$(printf '%4dm %02ds  %s' $((seconds / 60)) $((seconds % 60)) "$label")
 echo "stage $line"
 
-[ -z "${METASRV_RESULTS:-}" ] || NAME=$name LINE=$line awk -v status="$status" '
+[ -z "${TEST_RESULTS:-}" ] || NAME=$name LINE=$line awk -v status="$status" '
     # A test may record several missing tools. The test runner saw it pass.
     FILENAME ~ /skipped$/ { split($0, parts, ": "); if (!seen[parts[1]]++) { skipped++; print "skipped " $0 }; next }
     $1 == "count" { has_count = 1; passed += $2; failed += $3; next }
@@ -42,5 +42,5 @@ echo "stage $line"
         if (status != 0 && !failed) { failed = 1; print "failed " name }
         if (status == 0 && !has_count && name !~ /build|install/) passed = 1
         if (passed || failed || has_count) print "count", (passed > skipped ? passed - skipped : 0), failed + 0
-    }' "$own/results" "$own/skipped" >>"$METASRV_RESULTS"
+    }' "$own/results" "$own/skipped" >>"$TEST_RESULTS"
 exit "$status"

@@ -8,7 +8,7 @@ use std::io::Write;
 /// Returns whether the calling test must be skipped, which is the case unless `available` is `Ok`.
 ///
 /// The error says what is missing and names the command that cures it. It is printed, and appended as
-/// `TEST: reason` to the file that `METASRV_SKIPPED` names, if that variable is set.
+/// `TEST: reason` to the file that `TEST_SKIPPED` names, if that variable is set.
 ///
 /// # Panics
 ///
@@ -24,7 +24,7 @@ pub fn unless(available: Result<(), String>) -> bool {
     let test = std::thread::current().name().unwrap_or("unnamed").to_owned();
     let line = format!("{test}: {}\n", reason.replace('\n', " "));
     eprint!("skipped {line}");
-    if let Some(path) = std::env::var_os("METASRV_SKIPPED").filter(|path| !path.is_empty()) {
+    if let Some(path) = std::env::var_os("TEST_SKIPPED").filter(|path| !path.is_empty()) {
         // A single append, so that the lines of concurrent tests do not interleave.
         let appended = OpenOptions::new().create(true).append(true).open(&path);
         let appended = appended.and_then(|mut file| file.write_all(line.as_bytes()));

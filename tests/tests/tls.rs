@@ -276,8 +276,7 @@ async fn certificates_that_cannot_be_used_are_a_wrong_configuration() {
     let (one, other) = (directory.path().join("one"), directory.path().join("other"));
     let check = |endpoints: &str, more: &[(&str, &Path)]| {
         let mut command = std::process::Command::new(binary("metasrv"));
-        // metasrv warns of the METASRV_ variables that the test runner sets.
-        command.env_clear().args(["config", "check", "--etcd-endpoints", endpoints]);
+        command.args(["config", "check", "--etcd-endpoints", endpoints]);
         more.iter().for_each(|(flag, path)| {
             command.arg(flag).arg(path);
         });
