@@ -381,13 +381,13 @@ pub async fn survives_an_outage(period: Duration) {
 
 /// Unoptimised programs and MinIO need about 12 s of processor time for these moves, which two cores cannot always supply within the
 /// default limit. `sim/src/interruptions/tests.rs` checks that limit in virtual time, and the benchmark checks it with release builds.
-/// Moving one region at a time would take 100 s.
+/// The limit here is a contrast: moving one region at a time would take over 100 s on any host.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_orderly_stop_moves_100_regions_at_30_ms_a_request() {
     let Some((server, _directory)) = server().await else { return };
     for has_fencing in [false, true] {
         let (moved, took) =
-            orderly_stop(&server, 100, has_fencing, &[("--shutdown-timeout", "25s")]).await.unwrap();
+            orderly_stop(&server, 100, has_fencing, &[("--shutdown-timeout", "90s")]).await.unwrap();
         println!("fencing {has_fencing}: {moved} regions moved in {took:?}");
         assert_eq!(moved, 100, "fencing {has_fencing}: after {took:?}");
     }

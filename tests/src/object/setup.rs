@@ -116,7 +116,7 @@ pub async fn orderly_stop(
     }
     let (began, process) =
         (now(), setup.cluster.datanode(1).process.take().ok_or("datanode 1 does not run")?);
-    process.terminate(Duration::from_secs(30)).await;
+    process.terminate(Duration::from_secs(120)).await;
     let took = now().since(began);
     let check = async |key: &String| {
         keyspace
