@@ -36,7 +36,7 @@ include tools/proof.mk tools/upgrade.mk
 	test test-all test-deep test-rest quick-tests other-tests doc-tests deep-tools tools-tests \
 	test-manual test-machines test-current-etcd test-export test-compose debug-compose test-kubernetes test-package \
 	lint lint-format lint-clippy lint-small-datanode lint-python lint-page fmt fmt-page \
-	etcd postgres chromium nginx curl lint-tools page-tools zookeeper deploy-tools helm s3 python-example promtool
+	etcd current-etcd postgres chromium nginx curl lint-tools page-tools zookeeper deploy-tools helm s3 python-example promtool
 
 help:
 	@echo 'Run and build'
@@ -116,7 +116,7 @@ test-rest:
 
 # Downloads leave the processors idle, so they run beside the build.
 other-tests: etcd
-	@$(STAGE) 'install tools' $(MAKE) postgres python-example deploy-tools promtool chromium nginx curl s3 & \
+	@$(STAGE) 'install tools' $(MAKE) current-etcd postgres python-example deploy-tools promtool chromium nginx curl s3 & \
 		$(STAGE) build $(CARGO) build $(EVERYTHING); built=$$?; wait $$! && exit $$built
 	@$(STAGE) tests env $(TESTS) rest --workspace
 
@@ -267,6 +267,10 @@ dashboard-picture: etcd promtool
 	@sh tools/install-picture-tools.sh $(TARGET)/picture-tools
 	$(CARGO) programs --example dashboard
 	METASRV_BIN_DIR=$(TARGET)/debug $(TARGET)/debug/examples/dashboard --python $(TARGET)/picture-tools/bin/python3
+
+# Tests that need it apply the skip rule.
+current-etcd:
+	@sh tools/install-etcd.sh --current $(CURRENT_ETCD) || true
 
 etcd:
 	@sh tools/install-etcd.sh $(TARGET)/etcd || { echo 'error: etcd is missing. Install it, for example with:' \
