@@ -143,10 +143,13 @@ impl Drop for Nodes {
     }
 }
 
-/// Of the thread that calls this, for as long as it lives.
+/// Lowers the calling thread's priority, in a release build. A debug build measures nothing, and runs beside other tests, which
+/// would starve the thread.
 fn lower_priority() {
-    // Without it the figures are a little worse, and nothing else.
-    let _ = rustix::process::setpriority_process(None, NICE);
+    if !cfg!(debug_assertions) {
+        // A failure only makes the figures a little worse.
+        let _ = rustix::process::setpriority_process(None, NICE);
+    }
 }
 
 /// What this thread connects to from now on is reached from there.
