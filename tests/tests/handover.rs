@@ -45,9 +45,15 @@ async fn term(store: &EtcdStore, term: u64) -> (TermRecord, i64) {
     (record::decode(&stored).unwrap(), stored.mod_revision)
 }
 
-/// Waits until all replicas are in the queue, and returns the index of the leader's successor.
+/// Waits until all replicas are in the queue, and returns the index of the leader's successor. Also waits until each standby has
+/// reserved a term, because a reservation that is written during a handover makes the successor begin its own term.
 async fn next(cluster: &Cluster, leader: Leadership) -> usize {
-    let names = cluster.queue(leader).await;
+    let (names, store) = (cluster.queue(leader).await, space::store(cluster.etcd.as_ref().unwrap()));
+    eventually(LONG, "every standby has reserved a term", async || {
+        let lacking = queue(&store).await.into_iter().skip(1).find(|(_, it)| it.reserved_term <= leader.term);
+        lacking.map_or(Ok(()), |(_, standby)| Err(format!("{standby:?}")))
+    })
+    .await;
     cluster.replicas.iter().position(|replica| replica.name == names[1]).unwrap()
 }
 
