@@ -13,7 +13,7 @@ export CARGO MAKE
 
 # Cargo compiles the dependencies again for each set of features. All debug builds of the test tiers therefore select the workspace
 # with its dev-dependencies. tests/features keeps the features of the packages that `make test` leaves out.
-EVERYTHING := --workspace --all-targets
+EVERYTHING := --workspace --bins --tests --examples
 QUICK = $(shell sh tools/run-tests.sh --targets)
 
 # All release builds for measurements select the same packages, and each names the programs that it needs.
@@ -33,7 +33,7 @@ SKIP := sh tools/skip.sh
 include tools/proof.mk tools/upgrade.mk
 
 .PHONY: help build run check reference package crates dashboard-picture bench scale chaos mutants coverage \
-	test test-all test-deep test-rest quick-tests other-tests doc-tests deep-tools tools-tests \
+	test test-all test-deep test-rest quick-tests build-rest rest-tests other-tests doc-tests deep-tools tools-tests \
 	test-manual test-machines test-current-etcd test-export test-compose debug-compose test-kubernetes test-package \
 	lint lint-format lint-clippy lint-small-datanode lint-python lint-page fmt fmt-page \
 	etcd current-etcd postgres chromium nginx curl lint-tools page-tools zookeeper deploy-tools helm s3 python-example promtool
@@ -110,15 +110,22 @@ quick-tests: etcd
 	@$(STAGE) build sh -c '$(CARGO) test --no-run $(QUICK) && $(CARGO) programs'
 	@$(STAGE) tests env $(TESTS) quick $(QUICK)
 
-# What `make test-all` adds to `make test`.
+# What `make test-all` adds to `make test`. Tests in real time leave a third of the processors idle. Clippy and the targets in AHEAD
+# therefore compile beside them, at the lowest priority. That only fills caches: a later stage repeats each, and reports its result.
 test-rest:
-	@$(PARTS) lint-format lint-clippy lint-python lint-page other-tests doc-tests test-manual test-current-etcd debug-compose
+	@$(PARTS) build-rest rest-tests lint-format lint-python lint-page lint-clippy
 
 # Downloads leave the processors idle, so they run beside the build.
-other-tests: etcd
+build-rest: etcd
 	@$(STAGE) 'install tools' $(MAKE) current-etcd postgres python-example deploy-tools promtool chromium nginx curl s3 & \
 		$(STAGE) build $(CARGO) build $(EVERYTHING); built=$$?; wait $$! && exit $$built
-	@$(STAGE) tests env $(TESTS) rest --workspace
+
+rest-tests:
+	@TEST_RESULTS= TEST_SKIPPED= nice -n 19 $(MAKE) -k lint-clippy $(AHEAD) >$(TARGET)/ahead.log 2>&1 & \
+		$(PARTS) other-tests doc-tests test-manual test-current-etcd debug-compose; status=$$?; wait; exit $$status
+
+other-tests:
+	@$(TESTS) rest --workspace
 
 doc-tests:
 	@$(TESTS) plain --workspace --doc
@@ -173,8 +180,9 @@ component = if $(CARGO) $(1) --version >/dev/null 2>&1; then set -x; $(CARGO) $(
 lint-format:
 	@$(call component,fmt,rustfmt,--all --check)
 
+# Cargo locks its target directory. With a directory of its own, clippy can run beside the tests.
 lint-clippy:
-	@$(call component,clippy,clippy,$(EVERYTHING) -- -D warnings)
+	@$(call component,clippy,clippy,--workspace --all-targets --target-dir $(TARGET)/clippy -- -D warnings)
 
 # The datanode without object storage.
 lint-small-datanode:

@@ -1,6 +1,7 @@
 # The model checker, the simulation and the mutations. The Makefile includes this file, and defines CARGO, TARGET and STAGE.
 
-.PHONY: proof-programs sim interruptions model sharding mutations mutations-of-model mutations-of-sim mutations-of-tests deep-proof
+.PHONY: proof-programs sim interruptions model sharding mutations mutations-of-model mutations-of-sim mutations-of-tests \
+	deep-proof deep-proof-runs deep-proof-mutations
 
 # Number of seeds in `make sim`.
 SEEDS ?= 200
@@ -40,11 +41,16 @@ mutations-of-tests: proof-programs
 	$(PROOF)/interruptions --mutations
 
 # The deep suite `proof`. It ignores SEEDS, SEED and ARGS, so that it always checks everything.
-deep-proof: proof-programs
+deep-proof: deep-proof-runs deep-proof-mutations
+
+# CI runs one of these halves at a time, because the whole suite would exceed its time limit.
+deep-proof-runs: proof-programs
 	$(STAGE) 'proof: model and its mutations' $(PROOF)/model
 	$(STAGE) 'proof: 200 seeds' $(PROOF)/sim --seeds 200
-	$(STAGE) 'proof: mutations of the simulation' $(PROOF)/sim --mutations --seeds $(BUDGET)
 	$(STAGE) 'proof: interruptions in a directory' $(PROOF)/interruptions
 	$(STAGE) 'proof: interruptions on a bucket' $(PROOF)/object-interruptions
+
+deep-proof-mutations: proof-programs
+	$(STAGE) 'proof: mutations of the simulation' $(PROOF)/sim --mutations --seeds $(BUDGET)
 	$(STAGE) 'proof: mutations of the interruption test' $(PROOF)/interruptions --mutations
 	CARGO=$(CARGO) $(STAGE) 'proof: mutations of the unit tests' sh tools/mutations-of-tests.sh
