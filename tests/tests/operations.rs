@@ -173,7 +173,8 @@ async fn a_replica_ends_when_told_to_and_at_once_when_told_twice() {
         Err("it runs")
     })
     .await;
-    assert!(!process.log().contains("shutdown complete"), "it waited for etcd:\n{}", process.log());
+    // The log also has the first process's shutdown.
+    assert_eq!(process.log().matches("shutdown complete").count(), 1, "it waited for etcd");
     cluster.etcd.as_ref().unwrap().resume_member(0);
 }
 

@@ -202,7 +202,8 @@ async fn a_dropped_region_is_found_in_the_history_alone() {
 /// Method: a node that is connected and never reports its regions; then a cluster without regions.
 #[tokio::test(flavor = "multi_thread")]
 async fn wait_ends_when_all_is_well_or_at_the_deadline() {
-    let cluster = Cluster::builder().etcd(0).start().await;
+    // The datanode sends one heartbeat, and must not count as silent during the test.
+    let cluster = Cluster::builder().etcd(0).timing("10s", "120s", "30s").start().await;
     let healthy = on(&cluster, "wait --for healthy -o json").await.json();
     assert_eq!(healthy["healthy"], true, "{healthy}");
     let leader = on(&cluster, "wait --for leader -o json").await.json();
