@@ -40,10 +40,10 @@ const MOST_FILLINGS: usize = 500;
 /// Percent of the processor time that may be stolen in a calm round.
 const CALM: u64 = 10;
 
-/// What a round cost.
+/// The measurements of a round.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Measured {
-    /// What happened.
+    /// The fault.
     pub fault: Fault,
     /// The longest time between two accepted heartbeats of any node. Where a replica was ended: until every node was answered by
     /// the next leader.

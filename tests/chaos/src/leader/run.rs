@@ -44,8 +44,8 @@ pub async fn run(order: &Order) -> (Figures, bool) {
     results.publish(order, &REPORT)
 }
 
-/// All rounds of these faults, one after another, in one world; then what must be true of all of them. Returns for how
-/// many faults it lasted: a world that did not recover is given up with the fault that it suffered last.
+/// Runs the faults in one world, and checks it. Returns the number of faults that ran: a world that does not recover is
+/// abandoned, and the caller starts another for the remaining faults.
 async fn in_one_world(order: &Order, faults: &[Fault], has_small_etcd: bool, results: &mut Results) -> usize {
     let scale = order.scale();
     println!(
@@ -87,7 +87,7 @@ async fn run_round(
     let outcome = if measured.is_calm() { RoundOutcome::Counted } else { RoundOutcome::Disturbed };
     println!("{round}: {}", describe(&measured));
     if measured.leader_changes > usize::from(round.fault.replaces_the_leader()) {
-        println!("a leader went that nobody meant; logs are kept in {}", trial.keep_logs().await);
+        println!("the leader changed unexpectedly; logs are kept in {}", trial.keep_logs().await);
     }
     results.rounds.entry(round.fault).or_default().push(measured);
     match look(&trial.ledger).double_leader_instants() - before {
@@ -97,7 +97,7 @@ async fn run_round(
     Ok(outcome)
 }
 
-/// What must be true at the end of a world.
+/// Checks a world after its last round, and adds the violations to the results.
 async fn judge(trial: &mut Trial, results: &mut Results) {
     let (doubled, (overlapping, longest_overlap)) = {
         let ledger = look(&trial.ledger);
@@ -121,7 +121,7 @@ async fn judge(trial: &mut Trial, results: &mut Results) {
     }
 }
 
-/// Ends the client that writes, and compares what it was told with what is there.
+/// Stops the client that creates regions, and returns its lost writes.
 async fn written(trial: &mut Trial, safety: &mut Safety) -> Result<Vec<String>, String> {
     trial.settle().await?;
     let writer = trial.writer.take().ok_or("nobody wrote")?;

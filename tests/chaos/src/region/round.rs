@@ -30,10 +30,10 @@ pub const QUIET: Duration = Duration::from_millis(700);
 /// About as long as the stop of one datanode takes.
 const ONE_STOP: Duration = Duration::from_secs(1);
 
-/// What a round cost.
+/// The measurements of a round.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Measured {
-    /// What happened.
+    /// The fault.
     pub fault: RegionFault,
     /// For each region that was affected, the longest time between two acknowledged puts.
     pub gaps: Vec<Duration>,

@@ -32,8 +32,8 @@ pub async fn run(order: &Order) -> (Figures, bool) {
     results.publish(order, &REPORT)
 }
 
-/// All rounds of one fault. Its regions begin empty: a reference datanode reads all puts of a region that it opens, so those of other faults would
-/// be part of this one's gaps.
+/// Runs all rounds of one fault in a new world. A reference datanode reads all puts of a region that it opens, so the puts of
+/// earlier faults would lengthen the gaps.
 async fn in_its_own_world(order: &Order, fault: RegionFault, results: &mut Results) {
     let scale = order.scale();
     println!(
@@ -79,7 +79,7 @@ async fn run_round(
     Ok(RoundOutcome::Counted)
 }
 
-/// What must be true at the end of a world.
+/// Checks a world after its last round, and adds the violations to the results.
 async fn judge(trial: Trial, results: &mut Results) {
     match trial.findings().await {
         Ok(findings) => {
