@@ -20,7 +20,7 @@ async fn a_fleet_beyond_its_stated_size_is_slowed_down_visibly() {
     for id in 1..=3 {
         let mut node = FakeNode::new(Identity::datanode(id));
         let first = node.connect(&addr).await.unwrap();
-        told.push(first.response.heartbeat_config.unwrap().heartbeat_interval_ms);
+        told.push(vec![first.response.heartbeat_config.unwrap().heartbeat_interval_ms]);
         nodes.push(node);
         let expected = if id < 3 { 1_000 } else { 1_500 };
         eventually(LONG, "the leader has counted its nodes", async || {
@@ -30,12 +30,14 @@ async fn a_fleet_beyond_its_stated_size_is_slowed_down_visibly() {
         })
         .await;
     }
-    assert_eq!(told, [1_000; 3], "the third was not counted yet when it came");
-    for node in &mut nodes {
-        let config = node.beat().await.unwrap().response.heartbeat_config.expect("it is told");
-        assert_eq!(config.heartbeat_interval_ms, 1_500);
-        assert_eq!(node.beat().await.unwrap().response.heartbeat_config, None, "and told once");
+    for (node, told) in nodes.iter_mut().zip(&mut told) {
+        let config = node.beat().await.unwrap().response.heartbeat_config;
+        told.extend(config.map(|config| config.heartbeat_interval_ms));
+        assert_eq!(node.beat().await.unwrap().response.heartbeat_config, None, "each interval is sent once");
     }
+    assert_eq!(told[..2], [[1_000, 1_500]; 2]);
+    // The leader may count the third node before it answers that node's first heartbeat.
+    assert!(matches!(told[2][..], [1_000, 1_500] | [1_500]), "{told:?}");
     let page = cluster.replicas[0].metrics().await.unwrap();
     assert!(page.lines().any(|line| line == "metasrv_heartbeat_interval_seconds 1.5"), "{page}");
 }
