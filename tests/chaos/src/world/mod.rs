@@ -18,7 +18,7 @@ use metasrv_tests::ports::free_port;
 use metasrv_tests::process::Process;
 use metasrv_tests::proxy::Proxy;
 use metasrv_tests::replica::Replica;
-use metasrv_tests::wait::now;
+use metasrv_tests::wait::{now, reach};
 use tempfile::TempDir;
 
 use self::network::Network;
@@ -120,7 +120,6 @@ impl World {
         let mut replicas = Vec::new();
         for (index, place) in replica_places.iter().enumerate() {
             replicas.push(Replica::new_at(place.clone(), &format!("metasrv-{index}"), arguments.clone()));
-            replicas[index].start(directory.path());
         }
         let mut world = World {
             datanodes: Vec::new(),
@@ -141,12 +140,16 @@ impl World {
             network,
             directory,
         };
-        let joined = world.start_datanodes().await;
+        let joined = world.start_processes().await;
         world.explain(joined).await?;
         Ok(world)
     }
 
-    async fn start_datanodes(&mut self) -> Result<(), String> {
+    async fn start_processes(&mut self) -> Result<(), String> {
+        // A replica that wins before its first self-probe steps down when a rival appears, so the first one starts alone.
+        self.replicas[0].start(self.directory.path());
+        reach("the first replica leads", async || self.leader().await).await?;
+        self.replicas[1..].iter_mut().for_each(|replica| replica.start(self.directory.path()));
         self.wait_for_servers().await?;
         for id in 1..=self.setup.datanodes {
             self.add_datanode().await?;
