@@ -1,5 +1,6 @@
 //! Three processes of `examples/accounts`, and depositors that check every answer.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
@@ -8,7 +9,7 @@ use tokio::task::JoinSet;
 
 use super::database::Database;
 use super::proxy::Proxy;
-use crate::binaries::binary;
+use crate::binaries::Programs;
 use crate::cluster::Cluster;
 use crate::http::Client;
 use crate::metactl;
@@ -54,14 +55,10 @@ impl Service {
     }
 
     async fn add_node(&mut self) {
-        let (id, addr) = (self.nodes.len() as u64 + 1, format!("127.0.0.1:{}", free_port()));
-        let arguments = [id.to_string(), addr.clone(), self.cluster.addrs().join(","), self.proxy.url()];
-        self.nodes.push(Process::start(
-            &format!("accounts-{id}"),
-            &binary("accounts"),
-            arguments,
-            self.cluster.directory(),
-        ));
+        let (id, metasrv) = (self.nodes.len() as u64 + 1, self.cluster.addrs().join(","));
+        let (node, addr) =
+            start_node(&Programs::default(), id, &metasrv, &self.proxy.url(), self.cluster.directory());
+        self.nodes.push(node);
         self.addrs.push(addr);
         self.cluster.connected(&Vec::from_iter(1..=id)).await;
     }
@@ -74,6 +71,19 @@ impl Service {
         })
         .await
     }
+}
+
+/// Starts one process of the example, with its log in `directory`. Returns the process and its HTTP address.
+pub fn start_node(
+    programs: &Programs,
+    id: u64,
+    metasrv: &str,
+    database: &str,
+    directory: &Path,
+) -> (Process, String) {
+    let addr = format!("127.0.0.1:{}", free_port());
+    let arguments = [&id.to_string(), &addr, metasrv, database];
+    (Process::start(&format!("accounts-{id}"), &programs.path("accounts"), arguments, directory), addr)
 }
 
 /// Sends a request, and returns the status code and the trimmed body.

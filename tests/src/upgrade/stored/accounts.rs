@@ -8,10 +8,9 @@ use super::disk::pack;
 use crate::binaries::Programs;
 use crate::cluster::Cluster;
 use crate::copies::wait_until_warm;
-use crate::ports::free_port;
 use crate::process::Process;
 use crate::shard::database::Database;
-use crate::shard::service::{RECOVERY, request};
+use crate::shard::service::{RECOVERY, request, start_node};
 use crate::upgrade::user::User;
 use crate::wait::eventually;
 
@@ -27,11 +26,7 @@ pub struct Accounts {
 impl Accounts {
     /// Starts the processes, with their logs in `directory`.
     pub fn start(programs: &Programs, metasrv: &str, database: &Database, directory: &Path) -> Accounts {
-        let processes = ["1", "2"].map(|id| {
-            let (name, addr) = (format!("accounts-{id}"), format!("127.0.0.1:{}", free_port()));
-            let arguments = [id, &addr, metasrv, &database.url()];
-            (Process::start(&name, &programs.path("accounts"), arguments, directory), addr)
-        });
+        let processes = [1, 2].map(|id| start_node(programs, id, metasrv, &database.url(), directory));
         Accounts { processes, meta: MetaClient::frontend([metasrv]).expect("a valid address") }
     }
 
