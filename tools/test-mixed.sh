@@ -26,12 +26,12 @@ cd tests
 # shellcheck disable=SC2016 # the inner shell expands the variables
 run_one='
     if [ "$1" = other-first ]; then export METASRV_OTHER_FIRST=1; else unset METASRV_OTHER_FIRST; fi
-    export METASRV_NEEDS_NEWER="$work/$1-$2.skipped"
+    export TEST_NEEDS_NEWER="$work/$1-$2.skipped"
     log=$work/$1-$2.log started=$(date +%s) outcome=passed
     if ! timeout --foreground 300 "$system" --exact "$2" >"$log" 2>&1 || ! grep -q "^test result: ok. 1 passed" "$log"; then
         outcome=FAILED
         cat "$log"
-    elif [ -s "$METASRV_NEEDS_NEWER" ]; then
+    elif [ -s "$TEST_NEEDS_NEWER" ]; then
         outcome=skipped
     fi
     echo "$outcome $1 $2 $(($(date +%s) - started))s" | tee -a "$work/results"'

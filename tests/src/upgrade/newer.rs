@@ -32,7 +32,7 @@ pub fn beside_older(behaviour: &str) -> bool {
     let thread = std::thread::current();
     let skipped = format!("{file}: {}: needs: {behaviour}\n", thread.name().unwrap_or("a test"));
     eprint!("skipped: {skipped}");
-    if let Some(list) = std::env::var_os("METASRV_NEEDS_NEWER") {
+    if let Some(list) = std::env::var_os("TEST_NEEDS_NEWER") {
         // One write for each line: tests run beside one another.
         let mut list = std::fs::File::options().create(true).append(true).open(list).expect("the list opens");
         list.write_all(skipped.as_bytes()).expect("the list of skipped tests can be written");
