@@ -9,7 +9,7 @@ use metasrv::store::Store as _;
 use metasrv_client::Route;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey};
 use metasrv_core::time::BootTime;
-use metasrv_proto::admin::{MigrateRegionRequest, NodeLeaseRecord};
+use metasrv_proto::admin::{FencingRequest, MigrateRegionRequest, NodeLeaseRecord};
 use metasrv_tests::copies::{POLL_PAUSE, datanode_status, probe_health, wait_until_warm};
 use metasrv_tests::space;
 use metasrv_tests::wait::reach;
@@ -173,7 +173,8 @@ impl Trial {
     /// The leader probes only datanodes that lead a region. With fencing mode off, a failover does not depend on the probe.
     async fn wait_for_probes(&self) -> Result<(), String> {
         self.wait_for_datanodes().await?;
-        if self.metactl("fencing show -o json").await.document()["state"] != "on" {
+        let fencing = async || self.meta.operations().fencing(FencingRequest::default()).await.map_err(text);
+        if reach("the leader reports the fencing mode", fencing).await?.state != "on" {
             return Ok(());
         }
         let store = space::store(&self.etcd);

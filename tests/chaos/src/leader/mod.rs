@@ -10,7 +10,7 @@ pub mod writer;
 
 use std::time::Duration;
 
-use crate::order::{Kind as _, Scale, faults};
+use crate::order::{Scale, faults};
 use crate::storage::StorageKind;
 
 faults! {
@@ -75,8 +75,8 @@ impl Fault {
 
     /// Returns whether the old leader still runs when the next one begins. It may then grant leases until its own deadline.
     pub fn deposes_the_living(self) -> bool {
-        self.name().starts_with("leader-blackhole")
-            || matches!(self, Fault::LeaderHang | Fault::LeaderBlocked)
+        use Fault::*;
+        matches!(self, LeaderHang | LeaderBlocked | LeaderBlackhole | LeaderBlackholeIn | LeaderBlackholeOut)
     }
 
     /// Returns whether another leader is expected after the fault.

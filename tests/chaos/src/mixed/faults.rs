@@ -53,6 +53,8 @@ pub struct Lane {
     pub is_sequence: bool,
     /// The lane runs only if `--with` or `--only` selects its faults.
     pub is_optional: bool,
+    /// The faults hit the storage's server, which a directory does not have.
+    pub needs_storage_server: bool,
 }
 
 const LANE: Lane = Lane {
@@ -63,6 +65,7 @@ const LANE: Lane = Lane {
     registers: 0..PER_KEYSPACE * KEYSPACES.len(),
     is_sequence: false,
     is_optional: false,
+    needs_storage_server: false,
 };
 
 const RANGES: Lane = Lane {
@@ -147,6 +150,7 @@ pub static LANES: &[Lane] = &[
         gap_ms: 4_000..10_000,
         hold_ms: 500..4_000,
         is_optional: true,
+        needs_storage_server: true,
         ..LANE
     },
 ];

@@ -33,7 +33,8 @@ pub fn check_options(options: &Options) -> Result<(), String> {
             return Err(format!("no kind of fault begins with {prefix:?}; there are {}", all.join(", ")));
         }
     }
-    match schedule::kinds(options).into_iter().find(|kind| kind.starts_with("storage-")) {
+    let lanes = faults::LANES.iter().filter(|lane| lane.needs_storage_server);
+    match lanes.flat_map(|lane| schedule::selected(lane, options)).map(|fault| fault.kind).next() {
         Some(kind) if options.storage.unwrap_or_default() == StorageKind::Directory => {
             Err(format!("{kind} needs a storage with a server; add --storage s3 or --storage postgres"))
         }

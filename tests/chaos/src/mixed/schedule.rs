@@ -49,7 +49,8 @@ pub fn kinds(options: &Options) -> Vec<&'static str> {
     kinds
 }
 
-fn selected(lane: &Lane, options: &Options) -> Vec<&'static Fault> {
+/// Returns the faults of a lane that the options select.
+pub(super) fn selected(lane: &Lane, options: &Options) -> Vec<&'static Fault> {
     let is_named =
         |fault: &Fault| options.only.iter().chain(&options.with).any(|prefix| fault.kind.starts_with(prefix));
     lane.faults

@@ -16,7 +16,7 @@ mod unplanned;
 
 use std::time::Duration;
 
-use crate::order::{Kind as _, Scale, faults};
+use crate::order::{Scale, faults};
 use crate::storage::StorageKind;
 
 /// Longer than a region's lease and the leader's TTL together.
@@ -74,8 +74,9 @@ faults! {
 impl RegionFault {
     /// Returns whether the fault runs in fencing mode.
     pub fn is_fenced(self) -> bool {
-        self.name().contains("-fenced-")
-            || matches!(self, RegionFault::Stop | RegionFault::RollingRestart | RegionFault::Outage)
+        use RegionFault::*;
+        matches!(self, FencedKill | FencedKillWithLeader | FencedHang | FencedCut | FencedLoad)
+            || matches!(self, Stop | RollingRestart | Outage)
     }
 
     /// Whether the datanodes of its world run under a supervisor that certifies their end.
