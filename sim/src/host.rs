@@ -1,8 +1,8 @@
 //! A simulated machine with its own clock, and the process that runs on it.
 //!
 //! Each process is a tokio runtime, which the simulator drives one tick at a time. Time inside a runtime is
-//! virtual, and runs at the rate of the machine's clock. It stands still while a task is ready, and then
-//! jumps to the next timer, up to the end of the tick.
+//! virtual, and runs at the rate of the machine's clock. Virtual time does not advance while a task is
+//! ready. It then jumps to the next timer, up to the end of the tick.
 //!
 //! Killing a process drops its runtime. A paused process's runtime is not driven, and one with a slow clock
 //! is driven less far in each tick. Processes exchange messages only through the network, which delivers them

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use super::crowd::{Crowd, Tempo};
 use super::node::{Datanode, NodeClient};
 use super::rate::median;
-use super::{Size, Wanted, count, judge, replicas, routes, steady};
+use super::{Goal, Size, count, judge, replicas, routes, steady};
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::figures::Figures;
 use metasrv_tests::place::Place;
@@ -89,12 +89,12 @@ pub async fn run(size: Size, figures: &mut Figures) {
         "balance_cpu_vs_off",
         of(|(on, off)| on.cpu_percent / off.cpu_percent),
         "ratio",
-        Wanted::AtMost(1.05),
+        Goal::AtMost(1.05),
     );
     figures.add("balance_on_periodic_writes_per_s", of(|(on, _)| on.periodic_writes_per_s), "1/s");
     figures.add("balance_off_periodic_writes_per_s", of(|(_, off)| off.periodic_writes_per_s), "1/s");
     let extra: u64 = pairs.iter().map(|(on, off)| on.other_writes.saturating_sub(off.other_writes)).sum();
-    judge(figures, "balance_extra_etcd_writes", count(extra), "writes", Wanted::AtMost(0.0));
+    judge(figures, "balance_extra_etcd_writes", count(extra), "writes", Goal::AtMost(0.0));
 }
 
 /// Connects the nodes, and lets each send a heartbeat a second.

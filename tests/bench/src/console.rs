@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::crowd::{Crowd, Tempo};
 use super::node::{Datanode, NodeClient};
-use super::{Size, Wanted, count, judge, millis, replicas, routes};
+use super::{Goal, Size, count, judge, millis, replicas, routes};
 use metasrv_tests::browser::Browser;
 use metasrv_tests::console::Http;
 use metasrv_tests::etcd::Etcd;
@@ -48,7 +48,7 @@ pub async fn run(size: Size, figures: &mut Figures) {
     let (after, seconds) = (cpu(), began.elapsed().as_secs_f64());
     let [off, on] = [0, 1].map(|which| (after[which] - before[which]) * 100.0 / seconds);
     figures.add("console_off_leader_cpu_percent", off, "%");
-    judge(figures, "console_leader_cpu_percent", on - off, "%", Wanted::AtMost(1.0));
+    judge(figures, "console_leader_cpu_percent", on - off, "%", Goal::AtMost(1.0));
     let most = |figure: fn(&Read) -> f64| read.iter().map(figure).fold(0.0, f64::max);
     figures.add("console_longest_pause_ms", most(|read| millis(read.longest_pause)), "ms");
     figures.add("console_snapshot_bytes", most(|read| count(read.snapshot_bytes)), "B");
@@ -64,7 +64,7 @@ pub async fn run(size: Size, figures: &mut Figures) {
     sleep(size.round).await;
     browser.open(&format!("http://{}/", with[1].http_addr())).await;
     let painted_ms = browser.until("witness.paintedMs").await.as_f64().expect("a time");
-    judge(figures, "console_first_view_ms", painted_ms.round(), "ms", Wanted::AtMost(1_000.0));
+    judge(figures, "console_first_view_ms", painted_ms.round(), "ms", Goal::AtMost(1_000.0));
     browser.shows("#verdict", &["regions can be written to"]).await;
     browser.check_layout(&format!("{}-datanodes", size.nodes)).await;
     // These panic if a datanode was refused a lease.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use metasrv_core::time::BootTime;
 
-use super::{Wanted, judge};
+use super::{Goal, judge};
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::figures::Figures;
 use metasrv_tests::http;
@@ -42,7 +42,7 @@ impl EtcdLoad {
     pub fn since(&self, earlier: &EtcdLoad, figures: &mut Figures) {
         let seconds = self.at.since(earlier.at).as_secs_f64();
         let transactions = (self.transactions - earlier.transactions) / seconds;
-        judge(figures, "etcd_txns_per_s", transactions, "1/s", Wanted::AtMost(50.0));
+        judge(figures, "etcd_txns_per_s", transactions, "1/s", Goal::AtMost(50.0));
         figures.add("etcd_puts_per_s", ((self.puts - earlier.puts) / seconds).round(), "1/s");
         figures.add("etcd_growth_kib_per_s", (self.bytes - earlier.bytes) / seconds / 1024.0, "KiB/s");
         let cpu = self.cpu.saturating_sub(earlier.cpu).as_secs_f64();

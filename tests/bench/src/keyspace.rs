@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Size, Wanted, judge, replicas, routes};
+use super::{Goal, Size, judge, replicas, routes};
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::figures::Figures;
 
@@ -15,13 +15,13 @@ pub async fn run(size: Size, figures: &mut Figures) {
     let (bare, ranged) = (start(size, false).await, start(size, true).await);
     let ratio = |ranged: f64, bare: f64| (ranged / bare * 100.0).round() / 100.0;
     let time = ratio(ranged.0.as_secs_f64(), bare.0.as_secs_f64());
-    judge(figures, "keyspace_start_ratio", time, "ratio", Wanted::AtMost(2.0));
+    judge(figures, "keyspace_start_ratio", time, "ratio", Goal::AtMost(2.0));
     judge(
         figures,
         "keyspace_memory_ratio",
         ratio(ranged.1 as f64, bare.1 as f64),
         "ratio",
-        Wanted::AtMost(2.0),
+        Goal::AtMost(2.0),
     );
 }
 

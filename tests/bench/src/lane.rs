@@ -15,7 +15,7 @@ use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout};
 
 use super::rate::{Rate, median};
-use super::{Size, Wanted, count, judge};
+use super::{Goal, Size, count, judge};
 use metasrv_tests::figures::Figures;
 use metasrv_tests::process::Process;
 
@@ -57,8 +57,8 @@ pub async fn run(
     figures.add("udp_echo_single_rate", of(|pair| pair.0.per_second).round(), "1/s");
     figures.add("lane_single_rate", of(|pair| pair.1.per_second).round(), "1/s");
     let ratio = of(|pair| pair.1.per_second / pair.0.per_second);
-    judge(figures, "lane_single_vs_udp_echo", ratio, "ratio", Wanted::AtLeast(0.7));
-    judge(figures, "lane_forged_cpu_us", measure(ours, Load::Forged).await.cpu_us, "us", Wanted::AtMost(1.0));
+    judge(figures, "lane_single_vs_udp_echo", ratio, "ratio", Goal::AtLeast(0.7));
+    judge(figures, "lane_forged_cpu_us", measure(ours, Load::Forged).await.cpu_us, "us", Goal::AtMost(1.0));
     of(|pair| pair.1.cpu_us)
 }
 

@@ -1,9 +1,9 @@
 //! The benchmarks (`make bench`), the scale run (`make scale`) and the Compose test (`make test-compose`).
 //!
-//! On two processors client and server share what there is. So rates are compared under the same clients, in turns, and beside
-//! them stands the processor time that the kernel counts for the server alone.
+//! Clients and server share the machine's processors. The servers are therefore measured in turns under the same clients, and each
+//! rate is reported together with the server's own CPU time.
 
-// A benchmark reports what it could not do by panicking.
+// A benchmark fails by panicking.
 #![allow(clippy::panic)]
 
 pub mod balance;
@@ -33,24 +33,24 @@ use std::time::Duration;
 use metasrv_tests::figures::Figures;
 use metasrv_tests::load::{millis, node, replicas, routes, wire};
 
-/// How large, and how patiently it is measured.
+/// The size and duration of a measurement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Size {
-    /// Datanodes, and clients of the other servers.
+    /// Number of datanodes, and of clients of the control servers.
     pub nodes: u64,
-    /// Regions of each node where the routes stand in etcd.
+    /// Regions per node if the routes are stored in etcd.
     pub some: u64,
-    /// Regions of each node where they do not.
+    /// Regions per node if the routes are only in memory.
     pub many: u64,
-    /// How long a server is measured at a time.
+    /// Length of one round.
     pub round: Duration,
-    /// How often.
+    /// Number of rounds.
     pub rounds: usize,
     /// Total length of the rounds with one heartbeat a second.
     pub paced: Duration,
 }
 
-/// What is promised: ten thousand nodes, ten million regions.
+/// The full size: ten thousand nodes, ten million regions.
 pub const FULL: Size = Size {
     nodes: 10_000,
     some: 100,
@@ -60,7 +60,7 @@ pub const FULL: Size = Size {
     paced: Duration::from_secs(15),
 };
 
-/// Whether it works.
+/// A small size, which only checks that the measurements run.
 pub const QUICK: Size = Size {
     nodes: 40,
     some: 10,
@@ -71,27 +71,27 @@ pub const QUICK: Size = Size {
 };
 
 impl Size {
-    /// The same for so many nodes.
+    /// Returns this size with another number of nodes.
     pub fn with_nodes(self, nodes: u64) -> Size {
         Size { nodes, ..self }
     }
 }
 
-/// What a figure has to be.
+/// The target value of a figure.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub enum Wanted {
-    /// This, or more.
+pub enum Goal {
+    /// An inclusive lower bound.
     AtLeast(f64),
-    /// This, or less.
+    /// An inclusive upper bound.
     AtMost(f64),
 }
 
-/// Prints a figure and keeps it, and says whether it is what is wanted. What a quick run yields says nothing of that.
-pub fn judge(figures: &mut Figures, name: &str, value: f64, unit: &str, wanted: Wanted) {
+/// Records and prints a figure. A full run also prints whether the figure meets its goal.
+pub fn judge(figures: &mut Figures, name: &str, value: f64, unit: &str, goal: Goal) {
     figures.add(name, value, unit);
-    let (is_met, sign, bound) = match wanted {
-        Wanted::AtLeast(bound) => (value >= bound, "at least", bound),
-        Wanted::AtMost(bound) => (value <= bound, "at most", bound),
+    let (is_met, sign, bound) = match goal {
+        Goal::AtLeast(bound) => (value >= bound, "at least", bound),
+        Goal::AtMost(bound) => (value <= bound, "at most", bound),
     };
     if figures.of_a_quick_run {
         return;
@@ -99,13 +99,13 @@ pub fn judge(figures: &mut Figures, name: &str, value: f64, unit: &str, wanted: 
     println!("  wanted: {sign} {bound:.3}; {}", if is_met { "met" } else { "NOT MET" });
 }
 
-/// A program of this package, which stands beside the one that runs.
+/// Returns the path of another program of this package.
 pub fn program(name: &str) -> PathBuf {
     let own = std::env::current_exe().unwrap_or_else(|error| panic!("no own program: {error}"));
     own.with_file_name(name)
 }
 
-/// A count as a figure.
+/// Converts a count to a figure.
 pub fn count(value: u64) -> f64 {
     value as f64
 }

@@ -12,7 +12,7 @@ use slatedb::Db;
 use tokio::time::sleep;
 
 use crate::rate::median;
-use crate::{Wanted, count, judge, millis};
+use crate::{Goal, count, judge, millis};
 use metasrv_tests::figures::Figures;
 use metasrv_tests::object::client::{Keyspace, Writers};
 use metasrv_tests::object::s3::{self, S3Server};
@@ -135,7 +135,7 @@ pub async fn run(figures: &mut Figures) -> Result<(), String> {
         size.idle_regions
     );
     figures.add("object_idle_requests_per_bare_engine_hour", idle.1, "1/h");
-    judge(figures, "object_idle_requests_per_region_hour", idle.0, "1/h", Wanted::AtMost(30.0));
+    judge(figures, "object_idle_requests_per_region_hour", idle.0, "1/h", Goal::AtMost(30.0));
     Ok(())
 }
 
@@ -197,7 +197,7 @@ async fn puts(server: &S3Server, size: Size, figures: &mut Figures) -> Result<()
         ["object_puts_per_s", "object_bare_engine_puts_per_s", "object_puts_vs_bare_engine"],
         "1/s",
         &rounds,
-        Wanted::AtLeast(1.0),
+        Goal::AtLeast(1.0),
     );
     Ok(())
 }
@@ -208,11 +208,11 @@ fn compare(
     [name, control, ratio]: [&str; 3],
     unit: &str,
     rounds: &[(f64, f64)],
-    wanted: Wanted,
+    goal: Goal,
 ) {
     figures.add(name, median(rounds.iter().map(|round| round.0)).round(), unit);
     figures.add(control, median(rounds.iter().map(|round| round.1)).round(), unit);
-    judge(figures, ratio, median(rounds.iter().map(|round| round.0 / round.1)), "x", wanted);
+    judge(figures, ratio, median(rounds.iter().map(|round| round.0 / round.1)), "x", goal);
 }
 
 async fn orderly_stop_figures(server: &S3Server, size: Size, figures: &mut Figures) -> Result<(), String> {
@@ -227,7 +227,7 @@ async fn orderly_stop_figures(server: &S3Server, size: Size, figures: &mut Figur
         "object_orderly_stop_moved",
         count(moved as u64),
         "regions",
-        Wanted::AtLeast(size.stopped_regions.into()),
+        Goal::AtLeast(size.stopped_regions.into()),
     );
     Ok(())
 }
@@ -258,7 +258,7 @@ async fn large_region(server: &S3Server, size: Size, figures: &mut Figures) -> R
         "object_stored_over_live",
         count(server.stored_bytes("large").await) / count(live),
         "x",
-        Wanted::AtMost(1.5),
+        Goal::AtMost(1.5),
     );
 
     let small = setup.keyspace("small", []).await?;
@@ -273,11 +273,11 @@ async fn large_region(server: &S3Server, size: Size, figures: &mut Figures) -> R
         "object_lease_failover_empty_ms",
         "object_lease_failover_1gib_vs_empty",
     ];
-    compare(figures, names, "ms", &failovers(&mut setup, size, &large, &small).await?, Wanted::AtMost(2.0));
+    compare(figures, names, "ms", &failovers(&mut setup, size, &large, &small).await?, Goal::AtMost(2.0));
     setup.enable_fencing().await?;
     println!("The same in fencing mode:");
     let names = ["object_failover_1gib_ms", "object_failover_empty_ms", "object_failover_1gib_vs_empty"];
-    compare(figures, names, "ms", &failovers(&mut setup, size, &large, &small).await?, Wanted::AtMost(2.0));
+    compare(figures, names, "ms", &failovers(&mut setup, size, &large, &small).await?, Goal::AtMost(2.0));
     let mut splits = Vec::new();
     for _ in 0..size.rounds {
         let pauses = (
@@ -293,7 +293,7 @@ async fn large_region(server: &S3Server, size: Size, figures: &mut Figures) -> R
         ["object_split_1gib_ms", "object_split_empty_ms", "object_split_1gib_vs_empty"],
         "ms",
         &rounds,
-        Wanted::AtMost(2.0),
+        Goal::AtMost(2.0),
     );
     figures.add("object_merge_1gib_ms", median(splits.iter().map(|(large, _)| large.1)), "ms");
     let moves: Vec<f64> =
@@ -422,7 +422,7 @@ async fn resident(server: &S3Server, size: Size, figures: &mut Figures) -> Resul
     stream::iter(0..keys / 4).map(read).buffer_unordered(WRITERS).try_collect::<()>().await?;
     quiet_for(&setup, size.gc_delay).await;
     let peak = setup.cluster.datanode(1).process().peak_bytes();
-    judge(figures, "object_resident_mib_at_4gib", count(peak / MIB), "MiB", Wanted::AtMost(768.0));
+    judge(figures, "object_resident_mib_at_4gib", count(peak / MIB), "MiB", Goal::AtMost(768.0));
     Ok(())
 }
 

@@ -14,7 +14,7 @@ use rustix::time::{ClockId, clock_gettime};
 use tonic::transport::Channel;
 
 use super::rate::median;
-use super::{Size, Wanted, count, judge, replicas, routes};
+use super::{Goal, Size, count, judge, replicas, routes};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::figures::Figures;
 use metasrv_tests::replica::channel;
@@ -84,7 +84,7 @@ async fn lookups(cluster: &Cluster, figures: &mut Figures) {
         rate
     });
     let rate = tokio::task::block_in_place(|| median(rates));
-    judge(figures, "router_lookups_per_s", rate.round(), "1/s", Wanted::AtLeast(1e6));
+    judge(figures, "router_lookups_per_s", rate.round(), "1/s", Goal::AtLeast(1e6));
 }
 
 /// Of this thread: what else the machine does meanwhile does not count.
@@ -158,7 +158,7 @@ async fn puts(size: Size, cluster: &Cluster, figures: &mut Figures) {
         ratios.push(other / one);
     }
     println!("medians of {rounds}: {:.0} and {:.0} puts a second", median(rates.0), median(rates.1));
-    judge(figures, "router_overhead_ratio", median(ratios), "ratio", Wanted::AtLeast(0.95));
+    judge(figures, "router_overhead_ratio", median(ratios), "ratio", Goal::AtLeast(0.95));
 }
 
 async fn put(mut datanode: KeyValueClient<Channel>, region_id: u64, key: &[u8]) -> Result<(), tonic::Status> {

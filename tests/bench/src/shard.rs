@@ -9,7 +9,7 @@ use datanode_postgres::{Options, Postgres};
 use tokio::task::JoinSet;
 
 use crate::rate::median;
-use crate::{Wanted, count, judge};
+use crate::{Goal, count, judge};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::figures::Figures;
 use metasrv_tests::metactl;
@@ -166,7 +166,7 @@ pub async fn run(figures: &mut Figures) {
             "1/s",
         );
         let ratio = median(rates.iter().map(|(layer, plain)| layer / plain));
-        judge(figures, &format!("{name}_vs_plain_sql"), ratio, "ratio", Wanted::AtLeast(goal));
+        judge(figures, &format!("{name}_vs_plain_sql"), ratio, "ratio", Goal::AtLeast(goal));
     }
     let surplus =
         "SELECT ((SELECT sum(balance - 1) FROM accounts) - (SELECT count(*) FROM deposits))::bigint";

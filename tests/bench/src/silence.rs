@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::rate::median;
-use super::{Wanted, count, judge, millis};
+use super::{Goal, count, judge, millis};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::figures::Figures;
 use metasrv_tests::load::lane::{fleet, metric};
@@ -69,7 +69,7 @@ pub async fn silence(figures: &mut Figures) {
         "silence_noticed_ms",
         millis(times[(rounds * 99).div_ceil(100) - 1]),
         "ms",
-        Wanted::AtMost(700.0),
+        Goal::AtMost(700.0),
     );
     figures.add(
         "silence_false_suspicions",
@@ -96,9 +96,9 @@ pub async fn lossy(figures: &mut Figures) {
         "lossy_missed_leases",
         count(nodes.iter().map(LossyNode::missed_leases).sum()),
         "leases",
-        Wanted::AtMost(0.0),
+        Goal::AtMost(0.0),
     );
-    judge(figures, "lossy_moved_regions", count(moved as u64), "regions", Wanted::AtMost(0.0));
+    judge(figures, "lossy_moved_regions", count(moved as u64), "regions", Goal::AtMost(0.0));
     for name in ["datagrams", "questions", "suspicions"] {
         figures.add(&format!("lossy_{name}"), metric(&cluster, &format!("{name}_total")).await, name);
     }

@@ -19,7 +19,7 @@ use super::node::{Datanode, NodeClient};
 use super::rate::{Rate, Side, in_turns, measure, measure_paced, median};
 use super::routes;
 use super::zookeeper::{SessionClient, ZooKeeper};
-use super::{Size, Wanted, count, judge, replicas, zookeeper};
+use super::{Goal, Size, count, judge, replicas, zookeeper};
 use metasrv_tests::console::Http;
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::figures::Figures;
@@ -185,17 +185,17 @@ async fn many_regions(
     let measured = in_turns(echo, &mut Side { server, crowd: &mut nodes }, size.rounds, size.round).await;
     let at_once = beside_echo(&measured, "1000", figures);
     let renewals = at_once.per_second * count(regions);
-    judge(figures, "region_renewals_per_s", renewals, "1/s", Wanted::AtLeast(10e6));
+    judge(figures, "region_renewals_per_s", renewals, "1/s", Goal::AtLeast(10e6));
 
     println!("the same nodes, a heartbeat a second:");
     let paced = measure_paced(server, &mut nodes, INTERVAL, size).await;
-    judge(figures, "request_bytes", paced.bytes.0, "bytes", Wanted::AtMost(200.0));
-    judge(figures, "response_bytes", paced.bytes.1, "bytes", Wanted::AtMost(200.0));
+    judge(figures, "request_bytes", paced.bytes.0, "bytes", Goal::AtMost(200.0));
+    judge(figures, "response_bytes", paced.bytes.1, "bytes", Goal::AtMost(200.0));
     figures.add("paced_cpu_us_1000", paced.cpu_us, "us");
     let held = server.anonymous_bytes();
     let bytes = count(held.saturating_sub(per_node.empty)) - per_node.node * count(size.nodes);
-    judge(figures, "bytes_per_region", bytes / count(all), "bytes", Wanted::AtMost(100.0));
-    judge(figures, "leader_memory_mib", count(held) / 1024.0 / 1024.0, "MiB", Wanted::AtMost(2048.0));
+    judge(figures, "bytes_per_region", bytes / count(all), "bytes", Goal::AtMost(100.0));
+    judge(figures, "leader_memory_mib", count(held) / 1024.0 / 1024.0, "MiB", Goal::AtMost(2048.0));
 
     let hundredth = u32::try_from(regions.div_ceil(100)).unwrap_or(u32::MAX);
     println!(
@@ -210,7 +210,7 @@ async fn many_regions(
         println!("{:.0} and {:.0} heartbeats a second", steady.per_second, churn.per_second);
         shares.push(churn.per_second / steady.per_second);
     }
-    judge(figures, "churn_rate_vs_steady", median(shares), "ratio", Wanted::AtLeast(0.6));
+    judge(figures, "churn_rate_vs_steady", median(shares), "ratio", Goal::AtLeast(0.6));
     // As cheap as the pings of silent streams, and without any heartbeat the replica would read all routes again.
     nodes.set(Tempo::Every(INTERVAL * 4));
     lane::run(size, (server, &addr), (echo.server, echo_addr), lanes.into_inner(), figures).await

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::node::{Datanode, Failure};
 use super::wire::GrpcStream;
-use super::{Size, Wanted, count, judge, millis, replicas, routes};
+use super::{Goal, Size, count, judge, millis, replicas, routes};
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::figures::Figures;
 use metasrv_tests::replica::Replica;
@@ -58,7 +58,7 @@ pub async fn run(size: Size, figures: &mut Figures) {
     let began = now();
     replicas[0].start(directory);
     serves(&replicas[0], all).await;
-    judge(figures, "cold_start_1m_routes_ms", millis(now().since(began)), "ms", Wanted::AtMost(10_000.0));
+    judge(figures, "cold_start_1m_routes_ms", millis(now().since(began)), "ms", Goal::AtMost(10_000.0));
 
     for replica in &mut replicas[1..] {
         replica.start(directory);
@@ -85,15 +85,15 @@ pub async fn run(size: Size, figures: &mut Figures) {
     killed.kill();
     let (first, last) = fleet.leased_after(term, term + 1).await;
     let next = &replicas[leader(&replicas, all).await];
-    judge(figures, "storm_all_leased_ms", millis(last.since(killed_at)), "ms", Wanted::AtMost(3_000.0));
+    judge(figures, "storm_all_leased_ms", millis(last.since(killed_at)), "ms", Goal::AtMost(3_000.0));
     figures.add("storm_first_lease_ms", millis(first.since(killed_at)), "ms");
     let read_only = fleet.read_only.load(Ordering::Relaxed) * size.some;
-    judge(figures, "storm_read_only_regions", count(read_only), "regions", Wanted::AtMost(0.0));
+    judge(figures, "storm_read_only_regions", count(read_only), "regions", Goal::AtMost(0.0));
     let mirrored = next.metric("metasrv_takeovers_total").await.unwrap_or(0.0);
     let took =
         next.metric("metasrv_takeover_duration_seconds_sum").await.unwrap_or(f64::MAX) / mirrored.max(1.0);
     println!("the next leader knows of all {all} routes; from its win, read back, until it leads:");
-    judge(figures, "takeover_1m_routes_ms", (took * 1e4).round() / 10.0, "ms", Wanted::AtMost(100.0));
+    judge(figures, "takeover_1m_routes_ms", (took * 1e4).round() / 10.0, "ms", Goal::AtMost(100.0));
     let listed = next.metrics().await.unwrap_or_default();
     if listed.contains("metasrv_takeovers_total{state=\"list\"}") {
         println!("its state was listed: its mirror was not current");

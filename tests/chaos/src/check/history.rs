@@ -97,7 +97,7 @@ pub struct Destination {
 
 impl Destination {
     /// Returns the destination of a request on this route.
-    pub fn of(route: &Route) -> Destination {
+    pub fn from_route(route: &Route) -> Destination {
         Destination { node: route.node_id, region: route.region_id, epoch: route.epoch }
     }
 }

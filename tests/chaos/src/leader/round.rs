@@ -19,23 +19,23 @@ use crate::world::MEMBERS;
 use crate::world::gateway::Gateway;
 use crate::world::outage::{Outage, Target};
 
-/// What the log of a deposed leader says when it is awake again and its fence refuses what it still wanted to write.
+/// Log message of a deposed leader whose write the fence refused.
 pub const REFUSED: &str = "fenced write refused";
 
-/// Time between two looks at what a round waits for; finer than anything that is measured by looking.
-const LOOK: Duration = Duration::from_millis(10);
+/// Polling interval of the waits whose duration is measured.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Beats are spread over the interval before a fault: a round measures its fault, not the end of the last one.
+/// Pause before a fault, so that a round does not measure the recovery from the previous one.
 const QUIET: Duration = Duration::from_secs(2);
 
-/// Heartbeats of a full etcd are watched for so long before our leader is killed.
+/// Time for which heartbeats are observed with a full etcd, before the leader is killed.
 const FULL: Duration = Duration::from_secs(6);
 
 /// Bytes of one write that fills etcd; below its limit for a request.
 const FILLING: usize = 1 << 20;
 
 /// Writes after which etcd must be full, whatever its quota here.
-const MOST_FILLINGS: usize = 500;
+const MAX_FILLINGS: usize = 500;
 
 /// Percent of the processor time that may be stolen in a calm round.
 const CALM: u64 = 10;
@@ -69,19 +69,19 @@ pub struct Measured {
 }
 
 impl Measured {
-    /// Whether its times say something of the system, and not of the host.
+    /// Returns whether the host stole little enough processor time for the round's times to count.
     pub fn is_calm(&self) -> bool {
         self.stolen <= CALM || !self.fault.is_fine()
     }
 }
 
-/// Runs a round; the world is whole before and after.
+/// Runs a round. The world has recovered before and after it.
 pub(super) async fn run(trial: &mut Trial, fault: Fault, round: usize) -> Result<Measured, String> {
     if fault.deposes_the_living() {
-        start_anew(trial).await?;
+        restart_replicas(trial).await?;
     }
     let leader = trial.settle().await?;
-    // To list every route takes the processors for a moment: before the quiet, not just before the fault.
+    // Listing all routes loads the processors, so it precedes the pause.
     let before = trial.routes().await?;
     tokio::time::sleep(QUIET).await;
     let log_before = log_of(trial, leader).len();
@@ -109,7 +109,7 @@ pub(super) async fn run(trial: &mut Trial, fault: Fault, round: usize) -> Result
         })
         .await?;
         trial.witnesses.rest();
-        // What follows takes the processors, and to look is not to disturb: every node has come back before.
+        // Let every node reconnect before the next steps load the processors.
         tokio::time::sleep(INTERVAL * 2).await;
     }
     let stolen = Processors::now().stolen_since(processors);
@@ -138,10 +138,9 @@ pub(super) async fn run(trial: &mut Trial, fault: Fault, round: usize) -> Result
     })
 }
 
-/// Starts every replica again, the leader last. The patience of a replica with a silent leader doubles with each one
-/// that is deposed within a minute of the last, so as not to flap; these rounds measure the first one of a quiet day,
-/// and a minute of calm before each of them would take longer than all the rest.
-async fn start_anew(trial: &mut Trial) -> Result<(), String> {
+/// Restarts every replica, the leader last. A standby doubles its timeout for a silent leader after each deposition within a
+/// minute of the previous one. The restart resets that timeout, and is faster than waiting for the minute to pass.
+async fn restart_replicas(trial: &mut Trial) -> Result<(), String> {
     let leader = trial.settle().await?;
     let followers = (0..trial.replicas.len()).filter(|replica| *replica != leader.replica);
     for replica in followers.chain([leader.replica]).collect::<Vec<_>>() {
@@ -226,7 +225,7 @@ async fn leased_after_return(trial: &Trial, term: u64, member: usize) -> Result<
         if now().since(returned) > PATIENCE {
             return Err("not every region was leased again after etcd's return".to_owned());
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -256,7 +255,7 @@ async fn restore(
 async fn fill(trial: &Trial) -> Result<(), String> {
     let addr = trial.etcd.addr(0);
     let mut refusal = None;
-    for _ in 0..MOST_FILLINGS {
+    for _ in 0..MAX_FILLINGS {
         if let Err(why) = Gateway(&addr).fill(FILLING).await {
             refusal = Some(why);
             break;

@@ -20,11 +20,11 @@ use super::trial::Trial;
 use super::{RegionFault, late, load, outage, planned, unplanned};
 use crate::world::outage::{Outage, Target};
 
-/// Time between two puts to a region that is about to lose its node: fine beside 500 ms, and fifty writers at this pace are
-/// no load that would be measured instead.
+/// Interval between puts to a region that is about to lose its node. It resolves a pause of 500 ms, and fifty writers at this
+/// pace do not overload the machine.
 const PACE: Duration = Duration::from_millis(20);
 
-/// The writers are at their pace before anything happens.
+/// Pause before a fault, in which the writers reach their pace.
 pub const QUIET: Duration = Duration::from_millis(700);
 
 /// About as long as the stop of one datanode takes.
@@ -39,7 +39,7 @@ pub struct Measured {
     pub gaps: Vec<Duration>,
     /// The longest one in a time of the same length before, without the fault; zero where that was not measured.
     pub without: Duration,
-    /// The longest time for which a processor stood still while the gaps were measured. Absent: nobody looked.
+    /// The longest stall of a processor while the gaps were measured, if stalls were recorded.
     pub stall: Option<Duration>,
     /// The longest gap of as many writers in about as long a time without a fault. It is shown beside the figure, and never subtracted.
     pub control: Option<Duration>,
@@ -59,12 +59,12 @@ pub struct Measured {
     pub moved_again: usize,
     /// Acknowledged puts that are not there.
     pub lost: Vec<String>,
-    /// What was said of it: by the leader why failovers do not go on, or how long a drain takes. Absent: nothing was.
+    /// A note for the report: the leader's reason for holding failovers back, or the duration of a drain.
     pub said: Option<String>,
 }
 
 impl Measured {
-    /// Of a round that began now, in which nothing was affected yet.
+    /// Creates the empty measurements of a new round.
     pub fn new(fault: RegionFault) -> Measured {
         Measured {
             fault,

@@ -129,7 +129,7 @@ impl Client {
         first: Option<Route>,
     ) -> Result<Got, CallError> {
         let send = |route: Route, sent_age: Option<Duration>| async move {
-            let (start, destination) = (self.elapsed(), Destination::of(&route));
+            let (start, destination) = (self.elapsed(), Destination::from_route(&route));
             let max_age_ms = sent_age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
             let request = GetRequest { region_id: route.region_id, key: key.name.clone().into(), max_age_ms };
             let value = self.datanode(&route)?.get(request).await?.into_inner().value.as_deref().map(decode);
@@ -203,7 +203,8 @@ impl Client {
         key: &Key,
         route: Route,
     ) -> (usize, impl Future<Output = Result<Destination, Status>>) {
-        let (attempt, value) = lock(&self.recording).begin_put(key, self.elapsed(), Destination::of(&route));
+        let (attempt, value) =
+            lock(&self.recording).begin_put(key, self.elapsed(), Destination::from_route(&route));
         let response = async move {
             let writer = self.store(route, key, value).await?;
             lock(&self.recording).conclude(key, attempt, Outcome::Acknowledged, self.elapsed());
@@ -220,8 +221,8 @@ impl Client {
         };
         Ok(match self.datanode(&route)?.put(request).await?.into_inner().epoch {
             // The datanode does not report its epoch.
-            0 => Destination::of(&route),
-            epoch => Destination { epoch, ..Destination::of(&route) },
+            0 => Destination::from_route(&route),
+            epoch => Destination { epoch, ..Destination::from_route(&route) },
         })
     }
 
@@ -242,7 +243,7 @@ impl Client {
             start,
             end: self.elapsed(),
             action: Action::Scan(None),
-            destination: Destination::of(&route),
+            destination: Destination::from_route(&route),
         };
         let Some(range) = page.range.filter(|range| range.has(&rest.start)) else {
             return Err(Status::failed_precondition("the region no longer has the scan's first key"));
