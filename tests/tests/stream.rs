@@ -1,6 +1,7 @@
 //! The life of heartbeat streams: who is told what, and which stream counts.
 
 // A test fails by panicking.
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use metasrv::etcd::store::EtcdStore;
@@ -310,6 +311,37 @@ async fn instructions_are_pushed_between_heartbeats() {
     granted(&mut node, &ids).await;
 }
 
+/// Goal: a stream begins with the response to the handshake, from which the node reads the leader's capabilities. Method: a node
+/// connects repeatedly with a handshake that takes long to handle, while instructions are pushed to it.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_push_precedes_the_response_to_a_handshake() {
+    let cluster = Cluster::steady().start().await;
+    let (addr, identity) = (cluster.replicas[0].addr(), Identity::datanode(4));
+    let unknown: BTreeMap<u64, u64> = (1_000_000..1_020_000).map(|region| (region, 1)).collect();
+    let handshake = meta::HeartbeatRequest { sequence: 1, ..identity.heartbeat(&unknown) };
+    let connect = async || {
+        let mut stream = HeartbeatStream::open(&addr, handshake.clone()).await.unwrap();
+        let first = stream.next().await.unwrap().expect("a message");
+        assert_eq!((first.sequence, error_code(&first)), (1, 0), "{:?}", first.mailbox_message);
+        stream
+    };
+    let mut streams = vec![connect().await];
+    let push = async {
+        loop {
+            cluster.create_regions(1, Some(4)).await;
+        }
+    };
+    let reconnect = async {
+        for _ in 0..10 {
+            streams.push(connect().await);
+        }
+    };
+    tokio::select! {
+        () = push => {}
+        () = reconnect => {}
+    }
+}
+
 /// Goal: a node that does not read its responses delays nobody. Method: a node sends large heartbeats and reads
 /// nothing, until its stream takes no more. Another node's heartbeat is answered before the leader closes that stream.
 #[tokio::test(flavor = "multi_thread")]
@@ -320,8 +352,7 @@ async fn a_slow_reader_blocks_nobody_else() {
     good.connect(&addr).await.unwrap();
     let slow = Identity::datanode(2);
     // Regions that no route knows: each answer lists them all as closeable.
-    let regions =
-        (1_000_000..1_020_000).map(|region| (region, 1)).collect::<std::collections::BTreeMap<u64, u64>>();
+    let regions = (1_000_000..1_020_000).map(|region| (region, 1)).collect::<BTreeMap<u64, u64>>();
     let closed = async || {
         cluster.replicas[0]
             .metric(r#"metasrv_heartbeat_refused_total{reason="too_slow"}"#)

@@ -187,6 +187,7 @@ impl NodeStream {
             }
         }
         let span = wire::heartbeat_span(request.header.as_ref(), request.sequence);
+        let is_handshake = self.session.is_none();
         let response = self.answer(request).instrument(span).await?;
         let ends = response.header.as_ref().is_some_and(|header| header.error.is_some());
         match &self.session {
@@ -212,8 +213,9 @@ impl NodeStream {
                 _ => StreamEnd::FinalResponse(Box::new(response)),
             });
         }
+        // A node reads the leader's capabilities from the first message, so no push may precede that response.
         match self.pushed.len() {
-            0 => Ok(response),
+            pushed if pushed == 0 || is_handshake => Ok(response),
             pushed => self.next_in_order(pushed, Box::new(response)),
         }
     }
