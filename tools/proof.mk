@@ -1,7 +1,7 @@
 # The model checker, the simulation and the mutations. The Makefile includes this file, and defines CARGO, TARGET and STAGE.
 
 .PHONY: proof-programs sim interruptions model sharding mutations mutations-of-model mutations-of-sim mutations-of-tests \
-	deep-proof deep-proof-runs deep-proof-mutations
+	deep-proof $(foreach part,model runs mutations,deep-proof-$(part) proof-$(part)-programs)
 
 # Number of seeds in `make sim`.
 SEEDS ?= 200
@@ -10,10 +10,10 @@ BUDGET ?= 250
 
 # One build serves every target. The feature `mutations` disables no rule until a run asks for that.
 PROOF := $(TARGET)/proof
-BUILD_PROOF := $(CARGO) build --profile proof -p metasrv-sim -p metasrv-proof --features metasrv-sim/mutations --bins
+BUILD_PROOF := $(CARGO) build --profile proof -p metasrv-sim -p metasrv-proof --features metasrv-sim/mutations
 
 proof-programs:
-	$(STAGE) 'proof: build' $(BUILD_PROOF)
+	$(STAGE) 'proof: build' $(BUILD_PROOF) --bins
 
 sim: proof-programs
 	$(PROOF)/sim $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) $(ARGS)
@@ -41,16 +41,24 @@ mutations-of-tests: proof-programs
 	$(PROOF)/interruptions --mutations
 
 # The deep suite `proof`. It ignores SEEDS, SEED and ARGS, so that it always checks everything.
-deep-proof: deep-proof-runs deep-proof-mutations
+deep-proof: proof-programs deep-proof-model deep-proof-runs deep-proof-mutations
 
-# CI runs one of these halves at a time, because the whole suite would exceed its time limit.
-deep-proof-runs: proof-programs
+# CI runs one of these parts at a time, because the whole suite would exceed its time limit. Each compiles only its own programs.
+proof-model-programs:
+	$(STAGE) 'proof: build the model' $(BUILD_PROOF) --bin model
+
+proof-runs-programs proof-mutations-programs:
+	$(STAGE) 'proof: build the simulation' $(BUILD_PROOF) --bin sim --bin interruptions --bin object-interruptions
+
+deep-proof-model: proof-model-programs
 	$(STAGE) 'proof: model and its mutations' $(PROOF)/model
+	CARGO=$(CARGO) $(STAGE) 'proof: mutations of the unit tests' sh tools/mutations-of-tests.sh
+
+deep-proof-runs: proof-runs-programs
 	$(STAGE) 'proof: 200 seeds' $(PROOF)/sim --seeds 200
 	$(STAGE) 'proof: interruptions in a directory' $(PROOF)/interruptions
 	$(STAGE) 'proof: interruptions on a bucket' $(PROOF)/object-interruptions
 
-deep-proof-mutations: proof-programs
+deep-proof-mutations: proof-mutations-programs
 	$(STAGE) 'proof: mutations of the simulation' $(PROOF)/sim --mutations --seeds $(BUDGET)
 	$(STAGE) 'proof: mutations of the interruption test' $(PROOF)/interruptions --mutations
-	CARGO=$(CARGO) $(STAGE) 'proof: mutations of the unit tests' sh tools/mutations-of-tests.sh
