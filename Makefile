@@ -63,15 +63,15 @@ help:
 	@echo '  make lint               run rustfmt, clippy, ruff and mypy; make lint-python checks Python only'
 	@echo '  make lint-page          lint the page of the web console; make fmt-page formats it'
 	@echo '  make fmt                format Rust and Python'
-	@echo '  make reference          regenerate the reference pages in docs/'
+	@echo '  make reference          regenerate the reference pages in docs/reference'
 	@echo '  make dashboard-picture  redraw docs/dashboard.png from a live cluster'
-	@echo 'Measure (docs/benchmarks.md; ARGS=--quick only checks that a measurement works)'
+	@echo 'Measure (docs/design/performance.md; ARGS=--quick only checks that a measurement works)'
 	@echo '  make bench              measure against etcd, ZooKeeper, the bare engine and plain SQL; ARGS="--only steady,storm"'
 	@echo '                          selects parts, ARGS="--nodes 1000" uses fewer datanodes, ARGS=--help lists the parts'
 	@echo '  make scale              create, list and drain 100,000 regions on 100 datanodes'
 	@echo '  make chaos              inject real faults and measure the pauses; ROUNDS=5 sets the rounds of each fault'
 	@echo '                          FAULT=leader-kill selects one fault. These prefixes select a group:'
-	@echo '                          leader-, etcd-, region-, keyspace-, fleet-, follower-, mixed (tests/CHAOS.md)'
+	@echo '                          leader-, etcd-, region-, keyspace-, fleet-, follower-, mixed (tests/README.md)'
 	@echo '  make sharding           simulate sharding by load in virtual time; ARGS="--seeds 3" runs fewer seeds'
 	@echo 'Verify the protocol'
 	@echo '  make model              model-check the protocol, then remove each rule; ARGS=--steps prints the traces'
@@ -147,7 +147,7 @@ test-manual: etcd postgres curl
 HAS_DOCKER := docker info >/dev/null 2>&1
 HAS_S3 := [ -x $(TARGET)/s3/bin/minio ]
 
-# Follows docs/install-on-machines.md and the other how-to pages in containers.
+# Follows docs/deploy/machines.md and the other how-to pages in containers.
 test-machines: export METASRV_BIN_DIR := $(TARGET)/debug
 test-machines: etcd s3
 	@if [ "$$(id -u)" = 0 ] && $(HAS_DOCKER) && $(HAS_S3); then $(CARGO) programs && python3 tests/manual/machines.py $(ARGS); \

@@ -2,7 +2,7 @@
 # Unpacks an etcd server to DIRECTORY/usr/bin/etcd. Needs no root, and changes nothing outside DIRECTORY.
 #
 #   tools/install-etcd.sh DIRECTORY             any version; does nothing if etcd is on the PATH
-#   tools/install-etcd.sh --current DIRECTORY   a version without the bugs that docs/etcd.md lists
+#   tools/install-etcd.sh --current DIRECTORY   a version without the bugs that docs/deploy/etcd.md lists
 #
 # The first choice is Debian's package: from the machine's own apt sources, or with --current from a newer suite on the same mirror.
 # apt verifies it with the machine's keyrings, but keeps its lists in DIRECTORY. The second choice is conda-forge.

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Checks the safety rules whose removal only unit tests detect (sim/docs/mutations-tests.md). The tests listed for a rule must
+# Checks the safety rules whose removal only unit tests detect (sim/README.md). The tests listed for a rule must
 # pass with it, and one of them must fail without it. A compile error, a crash, a timeout or an empty filter fails the script.
 # Prints one table row for each rule. CARGO selects the cargo to use.
 set -eu

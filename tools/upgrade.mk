@@ -1,4 +1,4 @@
-# Clusters of this build and of each released commit: tests/compat/README.md. Needs the git history.
+# Clusters of this build and of each released commit: tests/README.md. Needs the git history.
 
 .PHONY: upgrade-programs test-upgrade deep-upgrade
 

@@ -42,7 +42,7 @@ pub struct MetaClientConfig {
     pub max_message_bytes: usize,
     /// The dialer that opens connections to replicas.
     pub dialer: Dialer,
-    /// Supplies the trace context of each request. By default, requests carry none. See `docs/traces.md`.
+    /// Supplies the trace context of each request. By default, requests carry none. See `docs/operate/monitoring.md`.
     pub trace: TraceSource,
 }
 

@@ -246,6 +246,11 @@ pub trait StorageCheck: Send + Sync {
 /// The SDK never runs two of these calls for one region at once. It also calls `open` as a candidate for a
 /// region that is already open. Keep the data then, and if this process led the region, drop every write that
 /// the storage has not confirmed.
+///
+/// If a write of the former leader still holds its guard after 1 s, plus the open time of a [`RemoteStorage`],
+/// the SDK closes the region before that `open`. After a split or merge on this datanode has taken keys from a
+/// followed region, the SDK opens that region as a candidate again, because the take-over may have opened it
+/// for writing.
 #[async_trait]
 pub trait Following: Send + Sync {
     /// Reads a region that is open as a candidate to its end. Take these steps in order:

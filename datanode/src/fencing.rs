@@ -23,7 +23,7 @@
 //!    records together with a mark that names `part.from` and `part.epoch`. A repeat with the same
 //!    `part.epoch` changes nothing; a later epoch copies again.
 //!
-//! `docs/fencing-contract.md` links to recipes for these rules on shared file systems, object storage and
+//! `docs/build/fencing.md` has recipes for these rules on shared file systems, object storage and
 //! databases. [`test()`] checks a [`Connection`] against each [`Case`]. The storage calls [`Pauses`] at the
 //! points where the test may hold a request. To test a [`RegionServer`](crate::RegionServer), use
 //! [`ServerConnection`], which also checks its followers. To test a [`Store`](crate::shard::Store) of the shard layer, use [`test_store`].

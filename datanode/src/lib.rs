@@ -4,9 +4,9 @@
 //! close, move, split and merge regions. It offers two APIs:
 //!
 //! - The [`shard`] layer is for services that keep their state in memory and persist it in a database. It
-//!   handles failover for you. Start there if you can; its guide is `docs/embedding.md`.
+//!   handles failover for you. Start there if you can; its guide is `docs/start/first-service.md`.
 //! - The rest of this crate is the low-level API, for storage engines that manage their own files. Its guide
-//!   is `docs/low-level-api.md`.
+//!   is `docs/build/custom-datanode.md`.
 //!
 //! # Example
 //!

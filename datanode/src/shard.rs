@@ -1,5 +1,5 @@
 //! A sharded service with its state in memory and a transactional store behind it. The tutorial is
-//! `docs/embedding.md`.
+//! `docs/start/first-service.md`.
 //!
 //! Implement [`Shard`] for the state of one region, start a [`Node`], and call [`Node::write`] and
 //! [`Node::read`] with a key. The runtime finds the region, fences the write, handles unknown outcomes and

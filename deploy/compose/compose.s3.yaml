@@ -6,7 +6,7 @@
 #   docker compose -p metasrv-s3 -f compose.s3.yaml exec datanode-1 datanode put --keyspace users ada 1815
 #
 # Images, ports and the S3 server's keys are in .env. Use this only for trials: the S3 server and etcd are single processes.
-# See docs/object-storage.md.
+# See docs/deploy/key-value-store.md.
 
 x-usual: &usual
   restart: unless-stopped

@@ -6,7 +6,7 @@
 #   docker compose up -d datanode-4            adds a datanode, which metasrv fills
 #
 # This file works with Compose v2 and docker-compose 1.29. Images and ports are in .env, and the replicas' settings are in
-# ../metasrv.toml. Use it only for trials, because the cluster fails with its one machine. See docs/deploy.md.
+# ../metasrv.toml. Use it only for trials, because the cluster fails with its one machine. See docs/deploy/containers.md.
 
 # Settings that the etcd, metasrv and datanode containers share.
 x-usual: &usual
@@ -39,7 +39,7 @@ x-etcd-environment: &etcd-environment
   ETCD_INITIAL_CLUSTER_STATE: new
   # With pre-vote, a member that returns from a network partition does not force an election.
   ETCD_PRE_VOTE: "true"
-  # Without compaction, etcd's history grows until it reaches the quota, and then etcd refuses writes. See docs/etcd.md.
+  # Without compaction, etcd's history grows until it reaches the quota, and then etcd refuses writes. See docs/deploy/etcd.md.
   ETCD_AUTO_COMPACTION_MODE: periodic
   ETCD_AUTO_COMPACTION_RETENTION: 5m
   ETCD_QUOTA_BACKEND_BYTES: "8589934592"

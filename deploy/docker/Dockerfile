@@ -9,7 +9,7 @@ ARG BUILDER=rust:1.91-bookworm
 ARG BASE=gcr.io/distroless/cc-debian12:nonroot
 
 FROM ${BUILDER} AS build
-# Cargo features, such as metasrv/otlp,datanode/otlp. See docs/traces.md.
+# Cargo features, such as metasrv/otlp,datanode-reference/otlp. See docs/operate/monitoring.md.
 ARG FEATURES=
 # The commit that --version shows. The build context has no repository.
 ARG GIT_COMMIT=

@@ -3,7 +3,7 @@
 # deploy/kubernetes/overlays/observe/prometheusrule.yaml: after a change, UPDATE_GOLDEN=1 cargo test --workspace --test system observe::
 #
 # Every rule is evaluated for each installation. Two replicas belong to one installation if they agree in the target labels job,
-# namespace, cluster, env and installation; any of these may be absent. See docs/metrics.md, "Several installations".
+# namespace, cluster, env and installation; any of these may be absent. See docs/reference/metrics.md, "Several installations".
 groups:
   - name: metasrv
     rules:

@@ -1,4 +1,5 @@
-# Three processes of this example in a namespace of their own, as datanodes of the metasrv in the namespace `metasrv`: docs/kubernetes.md.
+# Three processes of this example in a namespace of their own, as datanodes of the metasrv in the namespace `metasrv`.
+# See docs/deploy/containers.md.
 apiVersion: v1
 kind: Namespace
 metadata:

@@ -2,7 +2,7 @@
 //! caller. The models inject one mistake at a time, and a search must find the resulting violation.
 //!
 //! That shows that each duty is necessary, and that the searches can detect its neglect. The simulation and the ordinary
-//! tests check that the real server and SDK fulfil these duties (`proof/docs/mutations.md`).
+//! tests check that the real server and SDK fulfil these duties (`proof/README.md`).
 
 macro_rules! slips {
     ($($name:ident = $says:literal,)*) => {

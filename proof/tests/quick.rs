@@ -1,4 +1,4 @@
-//! Checks that proof/docs lists every mutation. The module `sampled` runs a few small searches and mutations, and `make model`
+//! Checks that proof/README.md lists every mutation. The module `sampled` runs a few small searches and mutations, and `make model`
 //! runs all of them.
 
 // A test fails by panicking.
@@ -6,24 +6,21 @@
 
 use metasrv_proof::mutation::Mutation;
 
-/// Returns the first three cells of each row in the table of mutations on a page of proof/docs.
-fn rows(page: &str) -> Vec<Vec<String>> {
-    let text = std::fs::read_to_string(format!("{}/docs/{page}", env!("CARGO_MANIFEST_DIR"))).unwrap();
-    let cells = |line: &str| line.split('|').skip(1).take(3).map(|it| it.trim().to_owned()).collect();
-    let (_, table) = text.split_once("| mutation |").unwrap_or_else(|| panic!("{page} has no table"));
-    table.lines().skip(2).take_while(|line| line.starts_with("| `")).map(cells).collect()
+/// Returns the first three cells of each row in the tables of mutations of a page.
+fn rows(page: &str) -> Vec<Vec<&str>> {
+    let tables = page.split("| mutation |").skip(1);
+    let rows = tables.flat_map(|table| table.lines().skip(2).take_while(|line| line.starts_with("| `")));
+    rows.map(|row| row.split('|').skip(1).take(3).map(str::trim).collect()).collect()
 }
 
-/// Goal: the tables of proof/docs list exactly the mutations of the code. Method: compare the name, the description and the
-/// scope in each row.
+/// Goal: the tables of proof/README.md list exactly the mutations of the code. Method: compare the name, the description and
+/// the scope in each row.
 #[test]
 fn the_book_lists_every_mutation() {
-    let pages = ["rules.md", "leases.md", "fencing.md", "splits-and-merges.md", "followers.md"];
-    let rows = pages.into_iter().flat_map(rows);
     let expected = Mutation::all().map(|mutation| {
         vec![format!("`{}`", mutation.name()), mutation.says().to_owned(), mutation.scope().name.to_owned()]
     });
-    assert_eq!(rows.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
+    assert_eq!(rows(include_str!("../README.md")), expected.collect::<Vec<_>>());
 }
 
 mod sampled {

@@ -1,7 +1,7 @@
 //! The wire protocol of metasrv, in two protobuf packages. [`meta`] is compatible with the public heartbeat
 //! protocol of the GreptimeDB database, and [`metasrv`] is specific to metasrv.
 //!
-//! Depend on this crate only to call the gRPC API directly, as `docs/api.md` describes. Most programs use
+//! Depend on this crate only to call the gRPC API directly, as `docs/build/protocol.md` describes. Most programs use
 //! `metasrv-client` or `datanode` instead.
 //!
 //! `src/generated/` is generated from `proto/**/*.proto` and checked in. `tests/generated.rs` checks that it

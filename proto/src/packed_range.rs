@@ -23,7 +23,8 @@ enum Packed {
     Long(Box<KeyRange>),
 }
 
-const _: () = assert!(size_of::<Option<PackedRange>>() <= 32, "docs/sizing.md counts on this size");
+const _: () =
+    assert!(size_of::<Option<PackedRange>>() <= 32, "docs/deploy/production.md counts on this size");
 
 impl From<&KeyRange> for PackedRange {
     fn from(range: &KeyRange) -> PackedRange {

@@ -1,4 +1,4 @@
-//! The faults that a run injects, and the timed actions that begin and end each one. `sim/docs/faults.md`
+//! The faults that a run injects, and the timed actions that begin and end each one. `sim/README.md`
 //! describes them.
 
 use std::time::Duration;

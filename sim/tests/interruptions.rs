@@ -27,11 +27,10 @@ fn every_rule_has_a_mutation_and_the_page_lists_it() {
     for rule in Rule::INTERRUPTIONS {
         assert!(mutations::ALL.iter().any(|mutation| mutation.without.contains(rule)), "{rule:?}");
     }
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/interruptions.md");
-    let page = std::fs::read_to_string(path).unwrap();
+    let page = include_str!("../README.md");
     for mutation in mutations::ALL {
         let row = format!("| `{}` | `{}` | {} |", mutation.name(), mutation.cases, mutation.failure);
-        assert!(page.contains(&row), "sim/docs/interruptions.md lacks {row}");
+        assert!(page.contains(&row), "sim/README.md lacks {row}");
     }
 }
 

@@ -46,10 +46,10 @@ fn a_crash_detects_no_mutation() {
     assert!(why.contains("seed 1: the run crashed") && why.contains("again: make sim SEED=1 "), "{why}");
 }
 
-/// Returns the first two cells of each row in the table of mutations on a page of sim/docs.
-fn rows(page: &str) -> Vec<(String, String)> {
-    let book = std::fs::read_to_string(format!("{}/docs/{page}", env!("CARGO_MANIFEST_DIR"))).unwrap();
-    let (_, table) = book.split_once("| mutation |").unwrap_or_else(|| panic!("{page} has no table"));
+/// Returns the first two cells of each row in the table of mutations under a heading of sim/README.md.
+fn rows(heading: &str) -> Vec<(String, String)> {
+    let (_, section) = include_str!("../README.md").split_once(&format!("\n## {heading}\n")).unwrap();
+    let (_, table) = section.split_once("| mutation |").unwrap_or_else(|| panic!("{heading} has no table"));
     let cells = |line: &str| {
         let mut cells = line.split('|').skip(1).map(|it| it.trim().to_owned());
         (cells.next().unwrap_or_default(), cells.next().unwrap_or_default())
@@ -57,14 +57,14 @@ fn rows(page: &str) -> Vec<(String, String)> {
     table.lines().skip(2).take_while(|line| line.starts_with("| `")).map(cells).collect()
 }
 
-/// Goal: sim/docs lists every mutation. Method: compare its two tables, and the rules that `tools/mutations-of-tests.sh` tries,
+/// Goal: sim/README.md lists every mutation. Method: compare its two tables, and the rules that `tools/mutations-of-tests.sh` tries,
 /// with the code.
 #[test]
 fn the_book_lists_every_mutation() {
     let simulated = Mutation::all().map(|mutation| (format!("`{}`", mutation.name()), mutation.says()));
-    assert_eq!(rows("mutations.md"), simulated.collect::<Vec<_>>());
+    assert_eq!(rows("Mutations of the simulation"), simulated.collect::<Vec<_>>());
     let tested = Rule::TESTS.iter().map(|rule| (format!("`{}`", rule.name()), rule.says().to_owned()));
-    assert_eq!(rows("mutations-tests.md"), tested.collect::<Vec<_>>());
+    assert_eq!(rows("Mutations of the unit tests"), tested.collect::<Vec<_>>());
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/mutations-of-tests.sh");
     let script = std::fs::read_to_string(script).unwrap();
     let tried: Vec<&str> =

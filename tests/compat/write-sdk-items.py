@@ -4,7 +4,7 @@
     write-sdk-items.py DIRECTORY_OF_RUSTDOC_JSON [CRATE...] >items.rs
 
 It covers the crates of `SDK`, everything that they re-export, and each further CRATE. The module is compiled and never
-run. tests/docs/compat-fixtures.md describes how to make the JSON files. The script fails on any construct that it does
+run. tests/README.md describes how to make the JSON files. The script fails on any construct that it does
 not know, so no item is left out silently.
 """
 

@@ -24,8 +24,8 @@ def sh(lines: str, stdin: str = "") -> str:
 
 
 def manual(phrase: str) -> str:
-    """Returns the only `sh` block of the manual's Kubernetes pages that contains `phrase`."""
-    text = "".join(page.read_text() for page in Path("docs").glob("kubernetes*.md"))
+    """Returns the only `sh` block of docs/deploy/containers.md that contains `phrase`."""
+    text = Path("docs/deploy/containers.md").read_text()
     [block] = [block.removeprefix("sh") for block in text.split("```")[1::2] if block.startswith("sh\n") and phrase in block]
     return block
 

@@ -13,10 +13,10 @@ Needs root, Docker, and `make etcd s3`. Each `sh` and `console` block runs as it
     exit=CODE,…    the allowed exit codes; 0 by default
     name=NAME      lets other blocks refer to this one
     repeat=NAME,…  the page sends the reader to these blocks first
-    before=EVENT   something that happens first, and is no command of the page: see `Manual.events`
+    before=EVENT,… what happens first, and is no command of the page: see `Manual.events`
     skip=REASON    the block does not run
 
-After each page, the test writes more keys, and reads back every key that it has written so far.
+After each page, and at `before=check-keys`, the test writes more keys and reads back every key that it has written.
 """
 
 import argparse
@@ -41,25 +41,14 @@ CLUSTER = ["db1", "db2", "db3"]
 BUCKET_HOST = "s3.example.com"
 KEYS_PER_PAGE = 8
 
-# These pages end before the cluster has a keyspace.
-FIRST_PAGES = [
-    "install-on-machines",
-    "install-on-machines-certificates",
-    "install-on-machines-etcd",
-    "install-on-machines-variants",
-]
-# "scale-and-replace-machine" expects a clean report of `doctor`, so it precedes the removal of a replica.
-LATER_PAGES = [
-    "install-on-machines-metasrv",
-    "tls",
-    "tls-operators",
-    "scale-and-replace",
-    "scale-and-replace-machine",
-    "scale-and-replace-replicas",
-    "backup",
-    "backup-restore",
-    "backup-drill",
-    "upgrade",
+# Each page needs the cluster that the earlier ones leave.
+PAGES = [
+    "deploy/machines",
+    "deploy/security",
+    "operate/monitoring",
+    "operate/maintenance",
+    "operate/backup",
+    "operate/upgrade",
 ]
 
 # The access key is the placeholder of the pages. MinIO takes each directory for a bucket.
@@ -120,12 +109,14 @@ class Manual:
         self.named: dict[str, Block] = {}
         self.keys = {"ada": "1815"}
         self.events: dict[str, Callable[[], object]] = {
+            "check-keys": self.check_keys,
             "lose-db2": self.lose_db2,
             "boot-db2": partial(self.boot, "db2"),
             "start-replica-on-db4": lambda: self.run_on("db4", self.named["replica"]),
             "lose-etcd": self.lose_etcd,
             "wait-for-etcd": lambda: self.run_on("workstation", self.named["etcd-health"]),
             "read-keys-of-drill": partial(self.read_keys, "spare"),
+            "rolling-restart": self.rolling_restart,
         }
 
     def __getitem__(self, host: str) -> Machine:
@@ -155,8 +146,8 @@ class Manual:
                 raise Failure(f"{block.location}: the block needs a comment with `on` or `skip`")
             if "name" in block.options:
                 self.named[block.options["name"]] = block
-            if "before" in block.options:
-                self.events[block.options["before"]]()
+            for event in filter(None, block.options.get("before", "").split(",")):
+                self.events[event]()
             tasks = [partial(self.run_on, host, block) for host in block.options["on"].split(",")]
             if "serial" in block.options:
                 for task in tasks:
@@ -194,6 +185,15 @@ class Manual:
         if different := set(lines) ^ {f"{key}\t{value}" for key, value in self.keys.items()}:
             raise Failure(f"{host}: these pairs are missing or unexpected: {sorted(different)}")
 
+    def check_keys(self) -> None:
+        self.write_keys()
+        self.read_keys("workstation")
+
+    def rolling_restart(self) -> None:
+        self.run_on("db1", self.named["restart-replica"])
+        for host in CLUSTER[:2]:
+            self.run_on(host, self.named["restart-datanode"])
+
     def lose_db2(self) -> None:
         """Destroys db2 while its replica leads, which is the worst case."""
         workstation = self["workstation"]
@@ -225,12 +225,10 @@ def follow_pages(network: Network, verbose: bool, passed: list[str]) -> None:
     in_parallel([boot_all, partial(build_packages, network.files), partial(fetch_etcd, network.files)])
     manual.hand_out_files()
     print(f"{len(hosts)} machines are up ({time.monotonic() - started:.0f} s)")
-    for page in FIRST_PAGES + LATER_PAGES:
+    for page in PAGES:
         started = time.monotonic()
         manual.run_page(page)
-        if page in LATER_PAGES:
-            manual.write_keys()
-            manual.read_keys("workstation")
+        manual.check_keys()
         passed.append(page)
         print(f"ok    docs/{page}.md ({time.monotonic() - started:.0f} s)")
 
@@ -250,7 +248,7 @@ def main() -> int:
             print(f"FAIL  {traceback.format_exc()}")
         finally:
             network.remove()
-    failed = len(FIRST_PAGES + LATER_PAGES) - len(passed)
+    failed = len(PAGES) - len(passed)
     print(f"{len(passed)} passed, {failed} failed")
     return 1 if failed else 0
 

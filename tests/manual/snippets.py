@@ -12,10 +12,10 @@ from pathlib import Path
 
 from pages import ROOT, Block, read_blocks
 
-PAGES = ["docs/*.md", "examples/README.md", "examples/*/README.md"]
+PAGES = ["docs/**/*.md", "examples/README.md", "examples/*/README.md"]
 
 # tests/tests/shard/example.rs checks this page, and the top README.
-CHECKED_ELSEWHERE = {"docs/embedding-code.md"}
+CHECKED_ELSEWHERE = {"docs/start/first-service.md"}
 
 # The fences of a doc comment whose contents rustdoc compiles.
 COMPILED_FENCES = {"```", "```rust", "```no_run"}

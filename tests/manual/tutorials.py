@@ -40,7 +40,7 @@ from typing import Any
 
 from pages import ROOT, Block, Step, first_missing_line, read_blocks
 
-PAGES = ["README.md", "docs/first-cluster.md", "docs/embedding.md", "docs/embedding-code.md", "docs/hot-keys.md"]
+PAGES = ["README.md", "docs/start/first-cluster.md", "docs/start/first-service.md", "docs/operate/load.md"]
 OPTIONS = {"terminal", "exact", "skip", "binaries"}
 
 # Seconds that one command, or one condition, may take. The playground allows itself 90 s to start.
@@ -178,11 +178,16 @@ def check_skipped(block: Block) -> None:
         words = shlex.split(line.replace("$CLONE/", ""), comments=True)
         if words[:1] == ["make"] and not re.search(rf"^{words[1]}:", (ROOT / "Makefile").read_text(), re.MULTILINE):
             raise Failure(f"the Makefile has no target {words[1]}")
-        if words[:1] != ["cargo"] or "--path" not in words:
+        if words[:1] != ["cargo"]:
             continue
-        crate = crates().get(ROOT / words[words.index("--path") + 1])
+        if "--path" in words:
+            crate = crates().get(ROOT / words[words.index("--path") + 1])
+        elif "--git" in words:
+            crate = next((crate for crate in crates().values() if crate["name"] == words[-1]), None)
+        else:
+            continue
         if crate is None:
-            raise Failure(f"no crate has this path: {line}")
+            raise Failure(f"there is no such crate: {line}")
         features = words[words.index("--features") + 1].split(",") if "--features" in words else []
         if not set(features) <= set(crate["features"]) or (words[1] == "add" and words[2] != crate["name"]):
             raise Failure(f"the crate has another name or other features: {line}")

@@ -1,4 +1,4 @@
-"""Runs the SQL recipes of docs/fencing-databases.md against real servers.
+"""Runs the SQL recipes of docs/build/fencing.md against real servers.
 
     pip install 'psycopg[binary]' pymysql
     python tests/recipes/sql.py postgresql SOCKET_DIRECTORY
@@ -22,7 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-PAGE = Path(__file__).parents[2] / "docs/fencing-databases.md"
+PAGE = Path(__file__).parents[2] / "docs/build/fencing.md"
 DATABASE = "fencing_recipe"
 WRITERS = 16
 OPEN_LIMIT_SECONDS = 10

@@ -121,7 +121,7 @@ fn a_mistake_in_the_file_is_found() {
     }
 }
 
-/// Goal: etcd is run as docs/etcd.md says. Method: the flags of its line there, as variables.
+/// Goal: etcd is run as docs/deploy/etcd.md says. Method: the flags of its line there, as variables.
 #[test]
 fn etcd_keeps_as_much_history_as_the_page_says() {
     let wanted = etcd_settings();

@@ -41,11 +41,6 @@ fn pages(prefix: &str) -> Vec<String> {
     all_files().into_iter().filter(|path| path.starts_with(prefix) && path.ends_with(".md")).collect()
 }
 
-/// Returns the text of a page, followed by that of its parts, whose paths begin with `prefix`.
-fn read_with_parts(page: &str, prefix: &str) -> String {
-    pages(prefix).iter().fold(read(page), |text, part| text + "\n" + &read(part))
-}
-
 /// Returns the lines of a page that are outside fenced code blocks.
 fn prose(text: &str) -> impl Iterator<Item = &str> {
     let mut open: Option<&str> = None;
@@ -116,11 +111,12 @@ fn functions_of_tests() -> BTreeSet<String> {
     found
 }
 
-/// Goal: tests/BEHAVIOURS.md and the pages in tests/behaviours/ name tests that exist, and each row names at least one.
+/// Goal: the table of behaviours in tests/README.md names tests that exist, and each row names at least one.
 /// Method: every name in the last columns is a function in a file with tests.
 #[test]
 fn every_behaviour_has_a_test_that_exists() {
-    let page = read_with_parts("tests/BEHAVIOURS.md", "tests/behaviours/");
+    let readme = read("tests/README.md");
+    let (_, page) = readme.split_once("\n## Behaviours and their tests\n").unwrap();
     let functions = functions_of_tests();
     let mut rows = 0;
     let mut wrong = Vec::new();
@@ -142,7 +138,7 @@ fn every_behaviour_has_a_test_that_exists() {
         );
     }
     assert!(rows >= 25, "the tables of the design have more than {rows} rows");
-    assert!(wrong.is_empty(), "tests/BEHAVIOURS.md or tests/behaviours/:\n{}", wrong.join("\n"));
+    assert!(wrong.is_empty(), "tests/README.md:\n{}", wrong.join("\n"));
 }
 
 /// Goal: the configuration file to begin with works. Method: `config check`.
@@ -214,7 +210,31 @@ fn every_page_that_other_files_name_exists() {
     assert!(broken.is_empty(), "these pages or headings do not exist: {broken:#?}");
 }
 
-/// Goal: a reader can find every page. Method: the links of the index against the pages in its folder.
+/// Paths that released programs and deployment files name, with the sections that their messages name. Each is a pointer to a page.
+const POINTERS: [(&str, &[&str]); 7] = [
+    ("docs/backup.md", &[]),
+    ("docs/etcd.md", &["authentication", "versions", "out-of-space"]),
+    ("docs/metactl.md", &[]),
+    ("docs/metrics.md", &["several-installations"]),
+    ("docs/object-storage.md", &["supported-servers"]),
+    ("docs/sizing.md", &[]),
+    ("docs/tls.md", &[]),
+];
+
+/// Goal: a message of a released program still leads to its page and section. Method: the first link of each pointer.
+#[test]
+fn the_paths_that_released_programs_print_lead_to_their_pages() {
+    for (pointer, sections) in POINTERS {
+        let target =
+            links(&read(pointer)).into_iter().next().unwrap_or_else(|| panic!("{pointer} has no link"));
+        let page = top().join("docs").join(target.split('#').next().unwrap_or_default());
+        for section in sections {
+            assert!(exists(&page, section), "{pointer} leads to {target}, which lacks #{section}");
+        }
+    }
+}
+
+/// Goal: a reader can find every page, and the site includes it. Method: the links of the index against the pages in its folders.
 #[test]
 fn the_index_links_to_every_page() {
     let index = "docs/README.md";
@@ -222,13 +242,14 @@ fn the_index_links_to_every_page() {
     let linked: BTreeSet<String> = links(&read(index)).iter().map(to_path).collect();
     let mut missing = pages("docs/");
     missing.retain(|page| page != index && !linked.contains(page));
+    missing.retain(|page| POINTERS.iter().all(|(pointer, _)| pointer != page));
     assert!(missing.is_empty(), "{index} has no link to {missing:#?}");
 }
 
-/// Goal: ARCHITECTURE.md and its parts name files that exist. Method: everything in backticks that looks like a path of a source.
+/// Goal: ARCHITECTURE.md names files that exist. Method: everything in backticks that looks like a path of a source.
 #[test]
 fn the_map_names_files_that_exist() {
-    let page = read_with_parts("ARCHITECTURE.md", "docs/architecture-");
+    let page = read("ARCHITECTURE.md");
     let mut missing = Vec::new();
     for name in quoted(&page).filter(|name| name.ends_with(".rs") || name.ends_with('/')) {
         if name.contains(' ') || name.starts_with('/') {
@@ -238,5 +259,5 @@ fn the_map_names_files_that_exist() {
             missing.push(name.to_owned());
         }
     }
-    assert!(missing.is_empty(), "ARCHITECTURE.md or one of its parts names what is not there: {missing:?}");
+    assert!(missing.is_empty(), "ARCHITECTURE.md names what is not there: {missing:?}");
 }

@@ -1,4 +1,4 @@
-//! The rows of docs/etcd-faults.md that no other file shows: what etcd's own upkeep costs, and a short loss of its quorum.
+//! The faults of docs/deploy/etcd.md that no other file shows: what etcd's own upkeep costs, and a short loss of its quorum.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! What is relied on of etcd beside keys and transactions: leases, the queue of a campaign, watches, compaction, and what is
 //! refused without space. Asked of a real etcd and of the simulation's model in the same words, through the same client.
 //!
-//! sim/docs/etcd-model.md lists the differences that matter.
+//! sim/README.md lists the differences that matter.
 
 // A test fails by panicking.
 use std::sync::Arc;

@@ -47,7 +47,7 @@ async fn unhealthy(cluster: &Cluster, parts: &[&str], unready: &[usize]) {
 
 /// Goal: replicas that run, and replicas that are started anew, let no region be created in an emptied etcd while datanodes come that
 /// belong to another installation; a snapshot brings all back, and the datanodes come by themselves. Method: etcd's data directory
-/// is deleted under a cluster with regions; then the replicas are started again; then the restore of docs/backup-restore.md.
+/// is deleted under a cluster with regions; then the replicas are started again; then the restore of docs/operate/backup.md.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_emptied_etcd_is_no_new_installation() {
     let mut cluster = Cluster::builder().replicas(2).datanodes(2).timing("2s", "2s", "200ms").start().await;

@@ -273,7 +273,7 @@ fn the_manifest_of_the_example_is_valid() {
     VERSIONS.iter().for_each(|version| validate(&objects, version).unwrap());
 }
 
-/// Goal: etcd is run as docs/etcd.md says. Method: the flags of its line there.
+/// Goal: etcd is run as docs/deploy/etcd.md says. Method: the flags of its line there.
 #[test]
 fn etcd_keeps_as_much_history_as_the_page_says() {
     let objects = overlay("dev");

@@ -174,45 +174,37 @@ fn the_dashboard_is_what_its_code_says_wherever_it_is_used() {
     assert!(list(&compose, "/services/grafana/volumes").contains(&Value::from(mount)));
 }
 
-/// Goal: an alert at night leads to a page that helps. Method: each alert's `runbook_url` against the headings of the entry
-/// page, each full entry against its form, every `metactl` line of the runbook against the program.
+/// Goal: an alert at night leads to a page that helps. Method: each alert's `runbook_url` against the headings of the
+/// runbook, each entry against its form, every `metactl` line of the runbook against the program.
 #[test]
 fn every_alert_has_its_section_in_the_runbook() {
-    let entry_page = read(runbook::PAGE);
-    let links = runbook::topic_pages(&entry_page);
-    let topics: BTreeMap<&str, String> =
-        links.values().flatten().map(|page| (*page, read(&format!("docs/{page}")))).collect();
+    let page = read(runbook::PAGE);
+    let entries = runbook::entries(&page);
     let mut wrong = Vec::new();
     let alerts = alerts();
     for alert in &alerts {
         let (name, url) = (text(alert, "/alert"), text(alert, "/annotations/runbook_url"));
         let expected = format!("{}#{}", runbook::PAGE, name.to_lowercase());
-        let topic = links.get(name).copied().flatten().map_or("", |page| topics[page].as_str());
-        if url != expected || !runbook::sections(topic, 2).iter().any(|(title, _)| *title == name) {
+        if url != expected || !entries.iter().any(|(title, _)| *title == name) {
             wrong.push(format!("{name}: {url:?} leads nowhere"));
         }
         if !["critical", "warning"].contains(&text(alert, "/labels/severity")) {
             wrong.push(format!("{name}: how bad is it?"));
         }
     }
-    let pages = topics.values().map(|topic| runbook::sections(topic, 2));
-    for sections in pages.chain([runbook::sections(&entry_page, 3)]) {
-        let mut severities = Vec::new();
-        for (title, _) in sections {
-            match alerts.iter().find(|alert| text(alert, "/alert") == title) {
-                Some(alert) => severities.push((title, text(alert, "/labels/severity"))),
-                None => wrong.push(format!("{title}: there is no such alert")),
-            }
+    let mut severities = Vec::new();
+    for (title, entry) in entries {
+        match alerts.iter().find(|alert| text(alert, "/alert") == title) {
+            Some(alert) => severities.push((title, text(alert, "/labels/severity"))),
+            None => wrong.push(format!("{title}: there is no such alert")),
         }
-        if !severities.is_sorted_by_key(|(_, severity)| *severity != "critical") {
-            wrong.push(format!("the alerts that page must come first: {severities:?}"));
-        }
-    }
-    for (title, entry) in topics.values().flat_map(|topic| runbook::sections(topic, 2)) {
         wrong.extend(runbook::findings(title, entry));
     }
+    if !severities.is_sorted_by_key(|(_, severity)| *severity != "critical") {
+        wrong.push(format!("the alerts that page must come first: {severities:?}"));
+    }
     let mut typed = 0;
-    for line in topics.values().chain([&entry_page]).flat_map(|page| runbook::commands(page)) {
+    for line in runbook::commands(&page) {
         let words = runbook::words(line);
         let words: Vec<&str> = words.iter().map(|word| word.trim_matches('"')).collect();
         let ["metactl", arguments @ ..] = &words[..] else { continue };

@@ -1,4 +1,4 @@
-//! An operator sees what is true, why, and what to type: `docs/health.md`, against real processes with the usual timing.
+//! An operator sees what is true, why, and what to type: `docs/runbook.md`, against real processes with the usual timing.
 
 use std::process::Command;
 use std::time::Duration;

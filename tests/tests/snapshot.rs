@@ -1,4 +1,4 @@
-//! Snapshots: the steps of docs/backup-restore.md, and what is refused.
+//! Snapshots: the steps of docs/operate/backup.md, and what is refused.
 //!
 //! Method throughout: the real programs on a real etcd, `metactl` as an operator runs it, a writer for each region that goes
 //! on all the time, and at the end both witnesses of two writers.

@@ -1,5 +1,5 @@
 //! Propagates W3C trace contexts between metasrv's components, and exports spans with OTLP. The user's guide
-//! is `docs/traces.md`.
+//! is `docs/operate/monitoring.md`.
 //!
 //! If a request carries no context and export is off, no span or id is created and nothing is allocated. A
 //! heartbeat then costs only a check that its context map is empty.

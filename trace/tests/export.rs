@@ -1,4 +1,4 @@
-//! Tests the export of spans to an OTLP collector. Needs the feature `collector`; see `docs/traces.md`.
+//! Tests the export of spans to an OTLP collector. Needs the feature `collector`; see `docs/operate/monitoring.md`.
 
 #![cfg(feature = "collector")]
 #![allow(clippy::unwrap_used, clippy::panic)]

@@ -60,7 +60,7 @@ fn scratch() -> Path {
 fn unsafe_server(finding: &str) -> Error {
     Error::Invalid(format!(
         "the bucket does not honour conditional writes: {finding}. Two datanodes could overwrite each other's data. Use a server that \
-         supports them; docs/object-storage.md lists some"
+         supports them; docs/deploy/key-value-store.md lists some"
     ))
 }
 

@@ -3,8 +3,8 @@
 //! Use this crate to build a datanode that keeps its data in a bucket, without writing a storage engine.
 //!
 //! [`ObjectRegions`] implements [`RegionServer`](datanode::RegionServer). Each region is one [SlateDB](slatedb) database, plus a small
-//! record that binds the database to metasrv's epochs. Datanodes share nothing but the bucket. `docs/object-storage.md` is the manual,
-//! and `docs/bucket-layout-protocol.md` explains the protocol.
+//! record that binds the database to metasrv's epochs. Datanodes share nothing but the bucket. The manual is
+//! `docs/deploy/key-value-store.md`, and `docs/reference/formats.md` explains the protocol.
 //!
 //! ```no_run
 //! use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! A region's record, `regions/ID`, and the rules for changing it. This module does no I/O.
 //!
-//! The record is the only thing that makes a database count. `docs/bucket-layout.md` describes its fields,
-//! and `docs/bucket-layout-protocol.md` gives the safety argument.
+//! The record is the only thing that makes a database count. `docs/reference/formats.md` describes its fields,
+//! and gives the safety argument.
 
 use datanode::{Epoch, KeyRange, RegionId, StoredRegion};
 use metasrv_core::guard::{self, Rule};

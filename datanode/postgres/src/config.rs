@@ -27,6 +27,9 @@ pub struct Options {
     /// Largest number of connections, at least 3. Two are reserved for fencing. Default: 16.
     pub max_connections: usize,
     /// Whether each connection keeps its prepared statements. Set it to `false` behind a pooler in transaction mode. Default: `true`.
+    ///
+    /// If it stays `true` behind such a pooler, the store notices and stops caching. Until then, a few requests fail with
+    /// `Error::Retry`.
     pub cache_statements: bool,
     /// Accepts `fsync = off` and `full_page_writes = off`, for a server whose storage is durable without them. Default: `false`.
     pub trust_storage: bool,

@@ -1,7 +1,7 @@
 //! PostgreSQL as the [`Store`](datanode::shard::Store) of a sharded service.
 //!
 //! Use this crate if your service keeps its state in memory and persists it in PostgreSQL. Start with [`Postgres::connect`].
-//! The tutorial is `docs/embedding.md`, and the reference is `docs/postgres.md`.
+//! The tutorial is `docs/start/first-service.md`, and the reference is `docs/build/postgres.md`.
 //!
 //! ```no_run
 //! use datanode::shard::{KeyRange, Result, Shard};

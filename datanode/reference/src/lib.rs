@@ -1,7 +1,7 @@
 //! The reference datanode, `datanode run`: a key-value store built on the SDK's public API.
 //!
 //! Each region is a persistent key-value store in a directory or on a bucket. The user's guide is
-//! `docs/datanode.md`. To write your own datanode, depend on the `datanode` crate instead of this one.
+//! `docs/deploy/key-value-store.md`. To write your own datanode, depend on the `datanode` crate instead of this one.
 //!
 //! This file parses the command line, and starts, runs and drains the datanode.
 

@@ -60,7 +60,7 @@ impl KeyValueService {
     /// Writes one pair, and returns the epoch of the write.
     ///
     /// # Errors
-    /// The gRPC status for the client, as listed in docs/datanode-client.md.
+    /// The gRPC status for the client, as listed in docs/deploy/key-value-store.md.
     pub async fn write(&self, put: PutRequest) -> Result<Epoch, Status> {
         self.change(put.region_id, put.key, Some(put.value)).await
     }

@@ -33,7 +33,7 @@ pub trait TestedServer: RegionServer {
 
     /// Returns the pairs of an open region or a follower, as the service reads them. If a key appears twice, its last value
     /// counts. The test drops keys outside the region's range, and confirms the read as a
-    /// [`ReadGuard`](crate::ReadGuard) does.
+    /// [`ReadGuard`](crate::ReadGuard) does. It scans followers too, unless they serve no reads.
     ///
     /// # Errors
     /// The region cannot be read.

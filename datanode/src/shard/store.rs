@@ -101,7 +101,8 @@ pub trait Store: Send + Sync + 'static {
 
     /// Returns the store's check, if it has one: a small durable commit that does not wait for the
     /// transactions of regions. With a check, the regions stay on their nodes while the store is down for all
-    /// nodes. Without one, each node gives up its regions after three failed probes.
+    /// nodes. Without one, each node gives up its regions after three failed probes. After an outage of all
+    /// nodes, the first one to recover may then get most regions, until metasrv balances them.
     fn storage_check(&self) -> Option<&dyn StorageCheck> {
         None
     }

@@ -13,9 +13,9 @@ separateMachines: false
 resources:
   requests: {cpu: 10m, memory: 256Mi}
   limits: {memory: 1Gi}
-# The replicas' settings, such as {region-lease: 10s, balance-delay: 5m}. See docs/configuration.md.
+# The replicas' settings, such as {region-lease: 10s, balance-delay: 5m}. See docs/reference/configuration.md.
 # With the reference datanodes, initial-fencing defaults to on. With your own, set {initial-fencing: on} if their storage rejects stale
-# writers. See docs/fencing.md.
+# writers. See docs/design/failover.md.
 settings: {}
 
 # The storage class of all volumes. If empty, the cluster's default is used.
@@ -35,7 +35,7 @@ etcd:
 # The reference datanodes, a sharded key-value store. Disable them if you run your own datanodes.
 datanodes:
   enabled: true
-  # Raise this to scale out. metasrv then moves regions to the new datanodes. See docs/kubernetes-operations.md.
+  # Raise this to scale out. metasrv then moves regions to the new datanodes. See docs/deploy/containers.md.
   replicas: 3
   # The most regions that metasrv places on one datanode. 0: no limit.
   maxRegions: 0
@@ -44,7 +44,7 @@ datanodes:
     limits: {memory: 512Mi}
   # The size of the volume that the datanodes share. Unused with a bucket.
   storage: 5Gi
-  # If url is set, the regions are stored in this bucket, and the datanodes spread over the machines. See docs/kubernetes-helm.md.
+  # If url is set, the regions are stored in this bucket, and the datanodes spread over the machines. See docs/deploy/containers.md.
   bucket:
     # s3://BUCKET/PREFIX
     url: ""
@@ -59,9 +59,9 @@ datanodes:
 
 tls:
   # Needs the Secret metasrv-tls. The chart's etcd also needs etcd-tls, and its datanodes need datanode-tls. If etcd's URLs start with
-  # https://, the replicas present their own certificate to etcd. See docs/kubernetes-tls.md.
+  # https://, the replicas present their own certificate to etcd. See docs/deploy/containers.md.
   enabled: false
-  # Advertise NAME@IP:PORT. Set this to false if a client accepts only HOST:PORT. See docs/kubernetes.md.
+  # Advertise NAME@IP:PORT. Set this to false if a client accepts only HOST:PORT. See docs/deploy/containers.md.
   byAddress: true
   # The name of a cert-manager Issuer. If set, cert-manager creates the Secrets for the replicas, metactl and Prometheus.
   issuer: ""

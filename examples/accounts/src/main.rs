@@ -1,5 +1,5 @@
 //! An example service that keeps account balances in memory and persists them in PostgreSQL. The tutorial is
-//! `docs/embedding.md`. You can send any request to any process of the service:
+//! `docs/start/first-service.md`. You can send any request to any process of the service:
 //!
 //! ```text
 //! curl -X PUT -d 100 127.0.0.1:7001/accounts/ada/deposits/first    a negative amount withdraws

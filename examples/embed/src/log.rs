@@ -1,4 +1,4 @@
-//! A fenced log for each region, in a directory that all processes share. This is the "numbered files" recipe of `docs/fencing-files.md`.
+//! A fenced log for each region, in a directory that all processes share. This is the "numbered files" recipe of `docs/build/fencing.md`.
 //!
 //! Entry N of a region is the file `regions/REGION/N`. Its first line names its writer, and the writer of the last entry owns the region.
 //! To append, a process reads to the end, checks the owner, and links a finished file to the next number. The link fails if another

@@ -66,7 +66,7 @@ pub struct CertificateSpec<'a> {
     pub name: &'a str,
     /// Host names and IP addresses at which the holder is reached.
     pub hosts: &'a [String],
-    /// URIs that identify the holder for authorization. See `docs/tls.md`.
+    /// URIs that identify the holder for authorization. See `docs/deploy/security.md`.
     pub uris: &'a [String],
     /// The period in which the certificate is valid.
     pub valid: Range<SystemTime>,

@@ -29,7 +29,8 @@ const MAX_TEXT_BYTES: usize = 1_024;
 pub enum Severity {
     /// A function is broken, and `metactl status` reports the cluster as unhealthy.
     Bad,
-    /// The cluster works, but the next failure will have more impact than it should.
+    /// Needs attention, but does not by itself make `metactl status` report the cluster as unhealthy.
+    /// Writes may still be failing, as with `storage_down`.
     Warning,
 }
 
@@ -45,7 +46,7 @@ impl Severity {
 
 macro_rules! kinds {
     ($($(#[doc = $doc:literal])+ $kind:ident = $name:literal $severity:ident $title:literal $remedy:literal;)*) => {
-        /// The kinds of conditions. Their names are stable, and `docs/conditions.md` is generated from this list.
+        /// The kinds of conditions. Their names are stable, and `docs/reference/conditions.md` is generated from this list.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         pub enum Kind {
             $($(#[doc = $doc])+ $kind,)*
@@ -60,7 +61,7 @@ macro_rules! kinds {
                 match self { $(Kind::$kind => $name),* }
             }
 
-            /// Returns the doc comment of this kind, from which `docs/conditions.md` is generated.
+            /// Returns the doc comment of this kind, from which `docs/reference/conditions.md` is generated.
             pub fn description(self) -> &'static str {
                 match self {
                     $(Kind::$kind => concat!($($doc),+).trim_ascii_start(),)*
@@ -91,7 +92,7 @@ kinds! {
     OtherInstallation = "other_installation" Bad
         "node belongs to another installation"
         "If etcd was emptied or replaced, stop all replicas and restore a snapshot with `metactl snapshot \
-         restore` (docs/backup.md). Otherwise, point the node at its own cluster, or restart it with an empty \
+         restore` (docs/operate/backup.md). Otherwise, point the node at its own cluster, or restart it with an empty \
          --data directory to join this one.";
     /// The metadata store should contain a record with the id of this installation (deployment) of metasrv,
     /// but that record is missing. Either the metadata store was emptied, or the replica is connected to the
@@ -99,7 +100,7 @@ kinds! {
     InstallationMissing = "installation_missing" Bad
         "installation is missing from the store"
         "If --etcd-endpoints or --prefix is wrong, correct it. If etcd lost its data, stop all replicas and \
-         restore a snapshot with `metactl snapshot restore` (docs/backup.md). To discard the old cluster \
+         restore a snapshot with `metactl snapshot restore` (docs/operate/backup.md). To discard the old cluster \
          instead, restart the replicas with --new-installation.";
     /// Two running datanodes use the same node id.
     DuplicateNodeId = "duplicate_node_id" Bad
@@ -142,7 +143,7 @@ kinds! {
     StoreRefuses = "store_refuses" Bad
         "etcd denies the replica's requests"
         "Correct the replica's etcd credentials, or give its etcd role the permission readwrite on metasrv's \
-         key prefix (docs/etcd.md, Authentication).";
+         key prefix (docs/deploy/etcd.md, Authentication).";
     /// The etcd version has known bugs that affect leader election.
     EtcdVersion = "etcd_version" Warning
         "etcd version has known bugs"
@@ -241,7 +242,7 @@ kinds! {
     /// A snapshot was restored, and some writes that were made after the snapshot may no longer be visible.
     RestoreUnconfirmed = "restore_unconfirmed" Warning
         "restore may have hidden newer writes"
-        "Check the data as docs/backup.md describes, then confirm the restore.";
+        "Check the data as docs/operate/backup.md describes, then confirm the restore.";
 }
 
 impl Kind {

@@ -1,4 +1,4 @@
-//! The kinds of events in the history. Their names are stored and sent as strings, and `docs/events.md` is generated
+//! The kinds of events in the history. Their names are stored and sent as strings, and `docs/reference/events.md` is generated
 //! from the list below.
 
 macro_rules! event_kinds {
@@ -23,7 +23,7 @@ macro_rules! event_kinds {
                 }
             }
 
-            /// Returns the doc comment of this kind, from which `docs/events.md` is generated.
+            /// Returns the doc comment of this kind, from which `docs/reference/events.md` is generated.
             pub fn description(&self) -> &'static str {
                 match self {
                     $(EventKind::$kind => concat!($($doc),+).trim_ascii_start(),)*

@@ -17,8 +17,8 @@ pub const MAX_FAILOVER_PAUSE: Duration = Duration::from_secs(24 * 3_600);
 /// Longest restart that an operator can announce for a datanode.
 pub const MAX_RESTART_DURATION: Duration = Duration::from_secs(3_600);
 
-/// Maximum size of an inbound message, in bytes. Fits a node with 100,000 regions at 100 bytes each, with
-/// headroom.
+/// Maximum size of a heartbeat message, in bytes. Fits a node with 100,000 regions at 100 bytes each, with
+/// headroom. Other requests have tonic's default limit of 4 MiB.
 pub const MAX_MESSAGE_BYTES: usize = 16 << 20;
 /// Maximum size of the reason that an operator gives for a change, in bytes.
 pub const MAX_REASON_BYTES: usize = 1_024;

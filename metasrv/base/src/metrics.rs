@@ -2,7 +2,7 @@
 //!
 //! The list below is the only place where a metric gets its name, its labels and its HELP. Names follow Prometheus'
 //! conventions: the prefix `metasrv_`, base units, `_total` for counters. A field is the name without prefix, unit
-//! and `_total`. `docs/metrics.md` is generated from the list.
+//! and `_total`. `docs/reference/metrics.md` is generated from the list.
 
 mod labels;
 
@@ -34,7 +34,7 @@ pub struct Family {
     pub values: &'static [Values],
     /// The metric's HELP text.
     pub help: &'static str,
-    /// The heading under which `docs/metrics.md` lists the metric.
+    /// The heading under which `docs/reference/metrics.md` lists the metric.
     pub topic: &'static str,
 }
 
@@ -97,7 +97,7 @@ macro_rules! metrics {
             $($(#[doc = $help] pub $field: $kind,)*)*
         }
 
-        /// Every metric, in the order of `docs/metrics.md`.
+        /// Every metric, in the order of `docs/reference/metrics.md`.
         pub const FAMILIES: &[Family] = &[
             $($(Family {
                 name: $name,

@@ -1,5 +1,5 @@
 //! The routes and actions of the JSON API. Requests are checked against these lists, and
-//! `docs/console-api.md` is generated from them.
+//! `docs/reference/console-api.md` is generated from them.
 
 /// The name of a query parameter or of a field in a request body, and its description.
 pub type Parameter = (&'static str, &'static str);

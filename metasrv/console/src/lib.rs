@@ -3,7 +3,7 @@
 //! Replicas, `metactl console` and the playground all serve this console, with different [`Options`]. The
 //! console gets all its data over gRPC, and formats it with [`metasrv_report`].
 //!
-//! This crate is internal to metasrv. The user's guide is `docs/console.md`.
+//! This crate is internal to metasrv. The user's guide is `docs/operate/tools.md`.
 
 mod access;
 mod actions;

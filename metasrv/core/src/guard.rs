@@ -7,7 +7,7 @@
 //! argument at no cost.
 //!
 //! A rule names a single check in the code. If two checks prevent the same fault, removing either alone is
-//! undetectable, so neither is named here. `proof/docs/limits.md` lists those checks.
+//! undetectable, so neither is named here. `proof/README.md` lists those checks.
 //!
 //! In the descriptions, TTL is the length of the leader's election lease, L is the length of a region's
 //! lease, and ρ is the bound on clock drift. A set renewal renews all the regions of a datanode at once.

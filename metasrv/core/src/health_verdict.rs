@@ -194,7 +194,7 @@ impl WriterCounts {
 
 macro_rules! cause_codes {
     ($($(#[$meta:meta])* $code:ident = $name:literal;)*) => {
-        /// The kind of a cause that explains a verdict. `docs/health-causes.md` lists each with its cure.
+        /// The kind of a cause that explains a verdict. `docs/runbook.md` lists each with its cure.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
         #[non_exhaustive]
         pub enum CauseCode {

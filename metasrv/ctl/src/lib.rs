@@ -5,7 +5,7 @@
 //! outcome, so scripts need not parse messages.
 //!
 //! Output that the web console also shows is built in [`metasrv_report`]. JSON field names are a stable
-//! interface, documented in docs/metactl-json.md.
+//! interface, documented in docs/reference/metactl-json.md.
 //!
 //! This crate is internal to metasrv. To manage a cluster from Rust, use `metasrv-client`.
 

@@ -89,7 +89,7 @@ impl Session {
         timeouts.ask = timeouts.ask.min(limit);
         timeouts.connect = timeouts.connect.min(limit);
         config.tls = tls(global)?;
-        // A calling program can pass its trace context in `TRACEPARENT`: see docs/traces.md.
+        // A calling program can pass its trace context in `TRACEPARENT`: see docs/operate/monitoring.md.
         let trace = std::env::var("TRACEPARENT").ok().and_then(|text| text.parse().ok());
         config.trace = TraceSource::from_fn(move || trace).with_actor(&user_at_host());
         let client = MetaClient::try_new(config).map_err(ClientError::from)?;

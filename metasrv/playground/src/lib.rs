@@ -3,7 +3,7 @@
 //! The playground uses metasrv only through the client library, like any other tool. The server contains no
 //! special code for the playground.
 //!
-//! This crate is internal to metasrv. The tutorial is `docs/first-cluster.md`.
+//! This crate is internal to metasrv. The tutorial is `docs/start/first-cluster.md`.
 
 mod certificates;
 mod child;

@@ -14,7 +14,7 @@ const MAX_LISTED_MOVES: usize = 100;
 #[derive(Serialize)]
 pub struct BalanceSetting {
     /// The mode of automatic balancing: `on`, `advise` (warn about an uneven spread, but move nothing) or
-    /// `off`. See docs/balancing.md.
+    /// `off`. See docs/operate/load.md.
     mode: String,
     /// Whether the installation's default mode applies, because no operator has set one.
     is_default: bool,

@@ -66,6 +66,13 @@ impl From<&CauseRow> for Cure {
 }
 
 /// Returns the cure that restores writes, or `None` if there are no causes.
+///
+/// The first matching rule decides:
+///
+/// 1. If etcd is down or rejects writes, repair etcd. No other cure works without etcd.
+/// 2. If no running datanode can take the regions, and no command can make one eligible, start a datanode.
+/// 3. If commands can unblock the failover, run them all. They are joined into one line.
+/// 4. Otherwise, use the cure of the first cause that will not end by itself.
 pub fn choose(causes: &[CauseRow]) -> Option<Cure> {
     let with_code = |code: CauseCode| causes.iter().filter(move |cause| cause.code == code.name());
     let dead_end = with_code(CauseCode::NoTarget)

@@ -27,7 +27,7 @@ pub struct EventRow {
     term: u64,
     /// Time of the event, by the clock of the leader that recorded it.
     at: Timestamp,
-    /// The kind of event, such as `node_lost`. See docs/events.md.
+    /// The kind of event, such as `node_lost`. See docs/reference/events.md.
     kind: String,
     /// The namespace of the datanode ids in the other fields, usually 0.
     cluster_id: u64,

@@ -17,7 +17,7 @@ pub struct FollowerRow {
     /// Id of the datanode that has the follower.
     node_id: u64,
     /// The follower's state: `warm`, `loading`, `failed`, `pending`, `absent` or `unknown`. The state is
-    /// `unknown` while there is no leader. See docs/followers.md.
+    /// `unknown` while there is no leader. See docs/operate/followers.md.
     state: String,
     /// Upper bound on how far the follower lags behind the region's writer. Null unless `state` is `warm`.
     lag_ms: Option<u64>,

@@ -1,7 +1,7 @@
 //! Builds the health verdict, JSON objects and tables that `metactl` and the web console show.
 //!
 //! Both tools use this crate, so their output cannot disagree. The crate only formats responses from replicas
-//! and sends no requests. JSON field names are a stable interface, documented in docs/metactl-json.md.
+//! and sends no requests. JSON field names are a stable interface, documented in docs/reference/metactl-json.md.
 //!
 //! This crate is internal to metasrv, and its Rust API may change with any commit.
 

@@ -88,7 +88,7 @@ pub struct NodeRow {
     commit: Option<String>,
     /// Result of the leader's attempts to connect to the datanode's port: `unknown`, `fencing_off`,
     /// `responding`, `verified`, `silent`, `proxied` or `unreachable`. Null if not reported. See
-    /// docs/failover-detection.md.
+    /// docs/design/failover.md.
     pub port_probe: Option<String>,
 }
 

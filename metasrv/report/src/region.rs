@@ -51,7 +51,7 @@ pub struct RegionRow {
     /// If a standby served the list, the age of its copy of the metadata. Null if the leader served the list.
     as_of_ms_ago: Option<u64>,
     /// State of the region's writer: `confirmed`, `unconfirmed`, `in_doubt`, `opening`, `moving` or `none`.
-    /// Null if a standby served the list. See docs/health.md.
+    /// Null if a standby served the list. See docs/runbook.md.
     writer: Option<String>,
     /// Whether an operator chose the region's datanode with `--on` or `--to`. When automatic balancing evens
     /// out the number of regions per datanode, it skips pinned regions.

@@ -27,7 +27,7 @@ pub struct Overview {
     /// moving or not yet confirmed by a new leader.
     pub healthy: bool,
     /// The cluster's health: `healthy`, `settling`, `planned` or `unhealthy`. The exit code of `status`
-    /// follows this field. See docs/health.md.
+    /// follows this field. See docs/runbook.md.
     pub verdict: &'static str,
     /// Time at which `verdict` got its current value.
     verdict_since: Timestamp,
@@ -47,7 +47,7 @@ pub struct Overview {
     regions_without_writer: u64,
     /// Descriptions of the problems that make the cluster unhealthy.
     pub problems: Vec<String>,
-    /// Descriptions of problems that do no harm now, but would make another fault worse. With `-o table`, a
+    /// Descriptions of problems that do not by themselves make the cluster unhealthy. With `-o table`, a
     /// warning that repeats an entry of `causes` is omitted.
     pub warnings: Vec<String>,
     /// The warnings whose fault is not also among the causes. The console shows only these.

@@ -14,7 +14,7 @@ use super::text::{Timestamp, non_empty, unless_zero};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct CauseRow {
     /// The stable name of the cause, such as `node_lost`. A cause is a reason why a region has no writer. See
-    /// docs/health-causes.md.
+    /// docs/runbook.md.
     pub code: String,
     /// A description of the cause, in one or two sentences.
     pub text: String,

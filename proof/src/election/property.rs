@@ -1,4 +1,4 @@
-//! The invariants, and the situations that a search must reach. `proof/docs/leases.md` defines the invariants I1, I2
+//! The invariants, and the situations that a search must reach. `proof/README.md` defines the invariants I1, I2
 //! and so on.
 
 use metasrv_core_proof::election::seen::Stands;

@@ -1,7 +1,7 @@
 //! The invariants, and the situations that a search must reach. Without the latter, a search in which nothing happens
 //! would pass.
 //!
-//! `proof/docs/leases.md` defines the invariants I1, I2 and so on.
+//! `proof/README.md` defines the invariants I1, I2 and so on.
 
 use stateright::Property;
 

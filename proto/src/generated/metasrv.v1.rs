@@ -1313,7 +1313,7 @@ pub struct SampledKey {
     pub truncated: bool,
 }
 /// Allows a datanode to renew its leases over UDP, at the address of this heartbeat stream and while the
-/// stream lasts. docs/api-extensions.md describes the datagrams.
+/// stream lasts. docs/build/protocol.md describes the datagrams.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LaneOffer {
     #[prost(fixed64, tag = "1")]
@@ -3037,7 +3037,7 @@ pub struct EventsRecord {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StoredEvent {
-    /// Stable name of the event type, such as `region_created` or `region_moved`. docs/events.md lists all
+    /// Stable name of the event type, such as `region_created` or `region_moved`. docs/reference/events.md lists all
     /// names.
     #[prost(string, tag = "1")]
     pub kind: ::prost::alloc::string::String,
@@ -3280,7 +3280,7 @@ pub struct Region {
     #[prost(uint64, optional, tag = "14")]
     pub bytes: ::core::option::Option<u64>,
     /// State of the region's writer: `confirmed`, `unconfirmed`, `in_doubt`, `opening`, `moving` or `none`; see
-    /// docs/health.md. Empty from standbys and older versions.
+    /// docs/runbook.md. Empty from standbys and older versions.
     #[prost(string, tag = "15")]
     pub writer: ::prost::alloc::string::String,
     /// Whether the region was placed by name, so that no automatic move by count takes it.
@@ -3422,7 +3422,7 @@ pub struct Node {
     #[prost(bool, tag = "35")]
     pub takes_followers: bool,
     /// How the leader's probe of the datanode's port behaves, which decides whether failover can be faster than
-    /// the lease. docs/failover-detection.md lists the values. Empty from a standby, and for other roles.
+    /// the lease. docs/design/failover.md lists the values. Empty from a standby, and for other roles.
     #[prost(string, tag = "36")]
     pub port_probe: ::prost::alloc::string::String,
     /// The commit that the node was built from. Empty if the node reports none.
@@ -3580,12 +3580,12 @@ pub struct FencingSummary {
 /// A problem that a replica has detected.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Condition {
-    /// Stable name of the problem, such as `other_installation` or `duplicate_node_id`. docs/conditions.md lists
+    /// Stable name of the problem, such as `other_installation` or `duplicate_node_id`. docs/reference/conditions.md lists
     /// all names.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// `bad` if something is not working. `warning` if everything works, but the next failure would do more
-    /// harm.
+    /// `bad` if the condition makes the cluster unhealthy, and otherwise `warning`. Writes may fail during a
+    /// warning too.
     #[prost(string, tag = "2")]
     pub severity: ::prost::alloc::string::String,
     /// The affected object, such as a node or an address. Empty for the replica itself.

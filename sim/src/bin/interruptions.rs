@@ -1,4 +1,4 @@
-//! The interruption test on the reference datanode's storage. sim/docs/interruptions.md describes it.
+//! The interruption test on the reference datanode's storage. sim/README.md describes it.
 
 use std::process::ExitCode;
 

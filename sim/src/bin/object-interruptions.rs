@@ -1,4 +1,4 @@
-//! The interruption test on regions on a bucket. sim/docs/interruptions.md describes it.
+//! The interruption test on regions on a bucket. sim/README.md describes it.
 
 use std::process::ExitCode;
 

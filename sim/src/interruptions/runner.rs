@@ -108,7 +108,7 @@ fn run_all(arguments: &Arguments) -> Result<bool, String> {
     Ok(failures.is_empty())
 }
 
-/// Prints one row of sim/docs/interruptions.md for each mutation.
+/// Prints one row of sim/README.md for each mutation.
 fn run_mutations(arguments: &Arguments) -> Result<bool, String> {
     if !cfg!(feature = "mutations") {
         return Err(

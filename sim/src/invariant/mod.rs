@@ -1,4 +1,4 @@
-//! The invariants that every run must meet, one per file. `sim/docs/invariants.md` lists them.
+//! The invariants that every run must meet, one per file. `sim/README.md` lists them.
 //!
 //! The checks run outside the simulated processes, so they see every process, the storage and etcd at the
 //! same instant. Those in [`all`] implement [`Invariant`], and run after every tick. `run.rs` calls the

@@ -5,7 +5,7 @@
 //! - faults, which are made of the outages in [`world::outage`],
 //! - the [`check`] of the recorded requests.
 //!
-//! The modules [`mixed`], [`leader`], [`region`], [`keyspace`], [`fleet`] and [`follower`] are the runs. tests/CHAOS.md describes them.
+//! The modules [`mixed`], [`leader`], [`region`], [`keyspace`], [`fleet`] and [`follower`] are the runs. tests/README.md describes them.
 
 pub mod check;
 pub mod fleet;

@@ -103,12 +103,12 @@ pub fn output(command: &mut Command, input: &str) -> Result<String, String> {
     }
 }
 
-/// The flags of etcd that docs/etcd.md names, with their values.
+/// The flags of etcd that docs/deploy/etcd.md names, with their values.
 pub fn etcd_settings() -> Vec<(String, String)> {
-    let page = std::fs::read_to_string(top().join("docs/etcd.md")).expect("docs/etcd.md");
+    let page = std::fs::read_to_string(top().join("docs/deploy/etcd.md")).expect("docs/deploy/etcd.md");
     let line = page.lines().find_map(|line| line.strip_prefix("etcd --")).expect("a line that starts etcd");
     let flags = line.split(" --").filter_map(|flag| flag.split_once('='));
     let flags: Vec<_> = flags.map(|(flag, value)| (flag.to_owned(), value.to_owned())).collect();
-    assert!(flags.len() >= 3, "docs/etcd.md names no history and no quota: {line}");
+    assert!(flags.len() >= 3, "docs/deploy/etcd.md names no history and no quota: {line}");
     flags
 }

@@ -132,7 +132,7 @@ const LEADERSHIP: &[Panel] = &[
     ),
     panel(
         ("Mirror reloads", Lines, "none", Rarely),
-        "By the reason: docs/metrics.md explains each.",
+        "By the reason: docs/reference/metrics.md explains each.",
         &[("sum by (reason) (increase(metasrv_mirror_restarts_total{@}[~]))", "{{reason}}")],
     ),
     panel(
@@ -398,7 +398,7 @@ const CALLS: &[Panel] = &[
     ),
     panel(
         ("Refused by certificates", Lines, "ops", Rarely),
-        "Connections and calls, by the reason: docs/tls.md.",
+        "Connections and calls, by the reason: docs/deploy/security.md.",
         &[("sum by (reason) (rate(metasrv_tls_refused_total{@}[~]))", "{{reason}}")],
     ),
     panel(

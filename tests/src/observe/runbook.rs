@@ -1,14 +1,12 @@
-//! The runbook: an entry page with a heading for each alert, and topic pages with each alert's full entry.
+//! Reads the runbook, which has an entry for each alert, and checks the form of an entry.
 
-use std::collections::BTreeMap;
-
-/// The entry page. An alert links to this path, with its own name in lower case as the anchor.
+/// An alert links to this path, with its own name in lower case as the anchor.
 pub const PAGE: &str = "docs/runbook.md";
 
-/// The headings of an entry, in their order.
-const PARTS: [&str; 3] = ["Impact", "Check", "Fix"];
+/// The beginning of the paragraph that separates an entry's checks from its fix.
+const FIX: &str = "\n\n**Fix.** ";
 
-/// The beginnings of the commands that may appear under "Check". None of them changes anything.
+/// The beginnings of the commands that may appear before the fix. None of them changes anything.
 const READ_ONLY: &[&str] = &[
     "docker compose ps",
     "etcdctl alarm list",
@@ -34,47 +32,25 @@ const READ_ONLY: &[&str] = &[
     "top ",
 ];
 
-/// Returns the title and text of each section with a heading of this level, in the order of the text.
-///
-/// A section ends at the next heading of the same or a higher level.
-pub fn sections(text: &str, level: usize) -> Vec<(&str, &str)> {
-    let mark = format!("\n{} ", "#".repeat(level));
-    let mut found = Vec::new();
-    for section in text.split(mark.as_str()).skip(1) {
-        let ends = (2..level).filter_map(|higher| section.find(&format!("\n{} ", "#".repeat(higher))));
-        let section = &section[..ends.min().unwrap_or(section.len())];
-        found.push(section.split_at(section.find('\n').unwrap_or(section.len())));
-    }
-    found
+/// Returns the title and text of each entry, in the order of the page. An entry is a section with a heading of level 3.
+pub fn entries(page: &str) -> Vec<(&str, &str)> {
+    let sections = page.split("\n### ").skip(1).map(|rest| &rest[..rest.find("\n## ").unwrap_or(rest.len())]);
+    sections.map(|section| section.split_at(section.find('\n').unwrap_or(section.len()))).collect()
 }
 
-/// Returns the topic page that each alert's section of the entry page links to, by the name of the alert.
-///
-/// The page is `None` unless the section has some text, followed by a link to the alert's own anchor.
-pub fn topic_pages(entry_page: &str) -> BTreeMap<&str, Option<&str>> {
-    let mut pages = BTreeMap::new();
-    for (title, text) in sections(entry_page, 3) {
-        let link = text.split_once(&format!("#{})", title.to_lowercase())).map(|(before, _)| before);
-        let link = link.filter(|before| !before.trim_start().starts_with('['));
-        pages.insert(title, link.and_then(|before| before.rsplit_once("](")).map(|(_, page)| page));
-    }
-    pages
-}
-
-/// Returns what is wrong with the full entry of an alert.
+/// Returns what is wrong with the entry of an alert.
 pub fn findings(title: &str, entry: &str) -> Vec<String> {
-    let parts = sections(entry, 3);
-    if !parts.iter().map(|(heading, _)| *heading).eq(PARTS) {
-        return vec![format!("{title}: the headings must be {PARTS:?}")];
-    }
+    let Some((diagnosis, fix)) = entry.split_once(FIX) else {
+        return vec![format!("{title}: no paragraph begins with {}", FIX.trim())];
+    };
     let mut found = Vec::new();
     if !entry.trim_start().starts_with("Fires ") {
         found.push(format!("{title}: the entry does not begin with when the alert fires"));
     }
-    for (heading, _) in parts.iter().filter(|(_, text)| text.trim().is_empty()) {
-        found.push(format!("{title}: {heading} is empty"));
+    if fix.trim().is_empty() {
+        found.push(format!("{title}: the fix is empty"));
     }
-    let checks = commands(parts[1].1);
+    let checks = commands(diagnosis);
     if checks.is_empty() {
         found.push(format!("{title}: there is nothing to type"));
     }
@@ -108,8 +84,7 @@ pub fn words(line: &str) -> Vec<&str> {
 mod tests {
     use super::*;
 
-    const ENTRY: &str = "\n\nFires on smoke.\n\n### Impact\n\nFire.\n\n### Check\n\n\
-        ```sh\nmetactl status   # all\n```\n\n### Fix\n\nRun.\n";
+    const ENTRY: &str = "\n\nFires on smoke.\n\n```sh\nmetactl status   # all\n```\n\n**Fix.** Run.\n";
 
     #[test]
     fn an_entry_that_lacks_something_is_found() {
@@ -117,8 +92,8 @@ mod tests {
         for (from, to, finding) in [
             ("metactl status   # all", "", "nothing to type"),
             ("metactl status", "metactl leader transfer", "read-only"),
-            ("### Fix", "Fix", "headings"),
-            ("Run.", "", "Fix is empty"),
+            ("**Fix.**", "Fix:", "no paragraph"),
+            ("Run.", "", "fix is empty"),
             ("Fires on smoke.", "", "when the alert fires"),
         ] {
             let found = findings("A", &ENTRY.replace(from, to));
@@ -135,10 +110,8 @@ mod tests {
     }
 
     #[test]
-    fn an_alert_needs_a_summary_and_a_link_to_its_own_entry() {
-        let page = "# R\n\n## Paging\n\n### One\n\nBad. [Fix](a.md#one)\n\n### Two\n\nBad.\n\n\
-            ## Others\n\nSee [x](a.md#two).\n\n### Three\n\n[Fix](b.md#three)\n";
-        let expected = BTreeMap::from([("One", Some("a.md")), ("Two", None), ("Three", None)]);
-        assert_eq!(topic_pages(page), expected);
+    fn an_entry_ends_at_the_next_heading() {
+        let page = "# R\n\n## Paging\n\n### One\nA.\n### Two\nB.\n## Others\n\nC.\n\n### Three\nD.\n";
+        assert_eq!(entries(page), [("One", "\nA."), ("Two", "\nB."), ("Three", "\nD.\n")]);
     }
 }

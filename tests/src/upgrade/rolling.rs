@@ -10,7 +10,7 @@ use crate::binaries::Programs;
 use crate::cluster::{Cluster, ELECTED};
 use crate::wait::eventually;
 
-/// A replica that was told to end does so within this time (docs/configuration-process.md), on a loaded machine too.
+/// A replica that was told to end does so within this time (docs/operate/monitoring.md), on a loaded machine too.
 const ENDED: Duration = Duration::from_secs(20);
 
 /// A drain of a few regions, and room for a loaded machine.

@@ -92,7 +92,7 @@ async fn the_printed_commands_and_those_of_the_readme_work() {
         if shown.contains("popular") { Ok(()) } else { Err(shown) }
     })
     .await;
-    let tutorial = std::fs::read_to_string(top().join("docs/first-cluster.md")).unwrap();
+    let tutorial = std::fs::read_to_string(top().join("docs/start/first-cluster.md")).unwrap();
     let table = tutorial.lines().skip_while(|line| *line != "| Goal | Command |");
     let rows = table.take_while(|line| !line.is_empty());
     let quoted = rows.flat_map(|row| row.split('`').skip(1).step_by(2));

@@ -28,7 +28,7 @@ fn flag_table(flags: &[&Flag]) -> String {
 }
 
 /// Returns the blocks that describe a command's flags. The settings of a replica are only named, because
-/// docs/configuration.md describes them.
+/// docs/reference/configuration.md describes them.
 fn flag_blocks(page: &HelpPage) -> Vec<String> {
     let (settings, own): (Vec<&Flag>, Vec<&Flag>) = page.flags.iter().partition(|flag| flag.is_setting());
     let mut blocks = Vec::from_iter((!own.is_empty()).then(|| flag_table(&own)));
@@ -76,15 +76,15 @@ fn reference(program: &str) -> String {
 
 #[test]
 fn the_commands_of_metactl_match_their_page() {
-    check_generated("docs/metactl-commands.md", "commands", &reference("metactl"));
+    check_generated("docs/reference/metactl-commands.md", "commands", &reference("metactl"));
 }
 
 #[test]
 fn the_commands_of_metasrv_match_their_page() {
-    check_generated("docs/metasrv-commands.md", "commands", &reference("metasrv"));
+    check_generated("docs/reference/metasrv-commands.md", "commands", &reference("metasrv"));
 }
 
 #[test]
 fn the_commands_of_datanode_match_their_page() {
-    check_generated("docs/datanode-flags.md", "commands", &reference("datanode"));
+    check_generated("docs/reference/datanode-flags.md", "commands", &reference("datanode"));
 }

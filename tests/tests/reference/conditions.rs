@@ -1,4 +1,4 @@
-//! Generates `docs/conditions.md` from the kinds of conditions.
+//! Generates `docs/reference/conditions.md` from the kinds of conditions.
 
 use metasrv::conditions::{Kind, Severity};
 
@@ -23,26 +23,28 @@ fn background(kind: Kind) -> &'static str {
         Kind::OtherInstallation
         | Kind::InstallationMissing
         | Kind::RestoreHeld
-        | Kind::RestoreUnconfirmed => "[Restore a backup](backup-restore.md)",
-        Kind::DuplicateNodeId => "[Scale and replace](scale-and-replace.md)",
+        | Kind::RestoreUnconfirmed => "[Restore a backup](../operate/backup.md#restore-a-snapshot)",
+        Kind::DuplicateNodeId => "[Maintenance](../operate/maintenance.md)",
         Kind::DuplicateReplicaName | Kind::UnreachableAddress => "[Configuration](configuration.md)",
-        Kind::ReplicaTooOld | Kind::LeaseBoundDatanodes => "[Fencing](fencing.md)",
-        Kind::StorageNotNamed => "[Storage in the low-level API](low-level-api-storage.md)",
-        Kind::StorageMissing | Kind::OpeningsFail | Kind::NoSuccessor => "[Failover](failover.md)",
-        Kind::StorageCopied => "[Copies of a disk](failover-disk-copies.md)",
-        Kind::PortUnreachable => "[The port probe](failover-detection.md#the-port-probe)",
+        Kind::ReplicaTooOld | Kind::LeaseBoundDatanodes => {
+            "[Fencing mode](../design/failover.md#fencing-mode)"
+        }
+        Kind::StorageNotNamed => "[Name the storage](../build/custom-datanode.md#name-the-storage)",
+        Kind::StorageMissing | Kind::OpeningsFail | Kind::NoSuccessor => "[Failover](../design/failover.md)",
+        Kind::StorageCopied => "[Copies of a disk](../operate/maintenance.md#resolve-a-copied-disk)",
+        Kind::PortUnreachable => "[The port probe](../design/failover.md#the-port-probe)",
         Kind::StoreFailed | Kind::RecordUnreadable => "[Keys in the metadata store](keys.md)",
-        Kind::StoreRefuses | Kind::EtcdVersion | Kind::EtcdClusterMismatch => "[etcd](etcd.md)",
-        Kind::ConnectionsExhausted => "[Sizing](sizing.md)",
+        Kind::StoreRefuses | Kind::EtcdVersion | Kind::EtcdClusterMismatch => "[etcd](../deploy/etcd.md)",
+        Kind::ConnectionsExhausted => "[Sizing](../deploy/production.md#sizing)",
         Kind::KeyspaceSpansStorages | Kind::OutsideZones => {
-            "[Placement of a keyspace](keyspaces-placement.md)"
+            "[Placement of a keyspace](../operate/keyspaces.md#restrict-the-zones)"
         }
         Kind::NodeImpaired | Kind::WritesStuck | Kind::StorageDown => {
-            "[Impaired datanodes](balancing-impaired.md)"
+            "[Impaired datanodes](../design/failover.md#impaired-datanodes)"
         }
-        Kind::FleetUneven | Kind::BalanceBlocked => "[Balancing](balancing.md)",
-        Kind::FollowersMissing | Kind::FollowersUnsupported => "[Followers](followers.md)",
-        Kind::ShardingFails => "[Sharding](sharding.md)",
+        Kind::FleetUneven | Kind::BalanceBlocked => "[Balancing](../operate/load.md#balancing)",
+        Kind::FollowersMissing | Kind::FollowersUnsupported => "[Followers](../operate/followers.md)",
+        Kind::ShardingFails => "[Sharding](../operate/load.md#sharding-by-load)",
     }
 }
 
@@ -62,7 +64,7 @@ fn section(kind: Kind) -> String {
         Some(format!("**Log message:** `{}`", kind.title())),
         Some(format!("**Fix:** {}", as_markdown(kind.remedy()))),
         kind.command("keyspace NAME").map(|command| format!("**Command:** `{command}`")),
-        alert(kind).map(|alert| format!("**Runbook:** [{alert}](runbook.md#{})", alert.to_lowercase())),
+        alert(kind).map(|alert| format!("**Runbook:** [{alert}](../runbook.md#{})", alert.to_lowercase())),
         Some(format!("**Background:** {}", background(kind))),
     ];
     let items: Vec<String> = items.into_iter().flatten().collect();
@@ -77,7 +79,7 @@ fn the_conditions_page_matches_the_code() {
         [format!("[`{0}`](#{0})", kind.name()), kind.severity().name().to_owned(), kind.title().to_owned()]
     };
     let overview = table(["condition", "severity", "summary"], kinds.iter().map(row));
-    check_generated("docs/conditions.md", "overview", &overview);
+    check_generated("docs/reference/conditions.md", "overview", &overview);
     let sections: Vec<String> = kinds.into_iter().map(section).collect();
-    check_generated("docs/conditions.md", "conditions", &sections.join("\n"));
+    check_generated("docs/reference/conditions.md", "conditions", &sections.join("\n"));
 }

@@ -1,10 +1,10 @@
-//! Generates the routes and actions of `docs/console-api.md` from the lists against which the console checks requests.
+//! Generates the routes and actions of `docs/reference/console-api.md` from the lists against which the console checks requests.
 
 use metasrv_console::catalog::{ACTION_FIELDS, ACTIONS, Endpoint, Parameter, READ_ROUTES};
 
 use super::{check_generated, table};
 
-const PAGE: &str = "docs/console-api.md";
+const PAGE: &str = "docs/reference/console-api.md";
 
 fn parameter_table(noun: &str, parameters: &[Parameter]) -> String {
     let rows = parameters.iter().map(|(name, meaning)| [format!("`{name}`"), (*meaning).to_owned()]);

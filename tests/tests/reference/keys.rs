@@ -1,4 +1,4 @@
-//! Generates the table of `docs/keys.md`, and checks its source against the keys that are built.
+//! Generates the table of `docs/reference/keys.md`, and checks its source against the keys that are built.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ fn the_keys_page_matches_the_code() {
     let rows = LAYOUT.iter().map(|kind| {
         [format!("`{}`", kind.pattern), format!("`{}`", kind.record), kind.description.to_owned()]
     });
-    check_generated("docs/keys.md", "keys", &table(["key", "record", "meaning"], rows));
+    check_generated("docs/reference/keys.md", "keys", &table(["key", "record", "meaning"], rows));
 }
 
 #[test]

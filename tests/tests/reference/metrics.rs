@@ -1,4 +1,4 @@
-//! Generates the tables of `docs/metrics.md`, and checks the documented label values against the code that exports them.
+//! Generates the tables of `docs/reference/metrics.md`, and checks the documented label values against the code that exports them.
 
 use std::collections::BTreeSet;
 
@@ -53,11 +53,11 @@ fn the_metrics_page_matches_the_code() {
         format!("### {}\n\n{}", families[0].topic, table(["name", "type", "labels", "meaning"], rows))
     };
     let topics: Vec<String> = FAMILIES.chunk_by(|a, b| a.topic == b.topic).map(topic).collect();
-    check_generated("docs/metrics.md", "metrics", &topics.join("\n"));
+    check_generated("docs/reference/metrics.md", "metrics", &topics.join("\n"));
 
     let labelled = FAMILIES.iter().filter(|family| !family.labels.is_empty());
     let sections: Vec<String> = labelled.map(value_section).collect();
-    check_generated("docs/metrics.md", "label values", &sections.join("\n"));
+    check_generated("docs/reference/metrics.md", "label values", &sections.join("\n"));
 }
 
 /// Returns the documented values of all labels of a metric.

@@ -18,5 +18,5 @@ fn the_settings_match_their_page() {
         let value = setting.value.replace('|', "\\|");
         lines.push(format!("| `{}` | `{value}` | {default} | {} |", setting.name, flag.description()));
     }
-    check_generated("docs/configuration.md", "settings", &lines.join("\n"));
+    check_generated("docs/reference/configuration.md", "settings", &lines.join("\n"));
 }

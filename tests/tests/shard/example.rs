@@ -21,7 +21,7 @@ fn the_example_is_short_and_has_no_plumbing() {
 fn the_manual_quotes_the_example() {
     let source = read("examples/accounts/src/main.rs") + &read("examples/accounts/src/tests.rs");
     let source: Vec<&str> = source.lines().map(str::trim).collect();
-    for page in ["README.md", "docs/embedding-code.md"] {
+    for page in ["README.md", "docs/start/first-service.md"] {
         let text = read(page);
         let blocks: Vec<&str> =
             text.split("```rust\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();

@@ -1,4 +1,4 @@
-# Three reference datanodes. To run your own program as a datanode, see docs/kubernetes-datanodes.md.
+# Three reference datanodes. To run your own program as a datanode, see docs/deploy/containers.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

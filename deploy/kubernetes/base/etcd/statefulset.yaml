@@ -52,14 +52,14 @@ spec:
             - --initial-cluster-token=metasrv
             # With pre-vote, a member that returns from a network partition does not force an election.
             - --pre-vote=true
-            # Without compaction, etcd's history grows until it reaches the quota, and then etcd refuses writes. See docs/etcd.md.
+            # Without compaction, etcd's history grows until it reaches the quota, and then etcd refuses writes. See docs/deploy/etcd.md.
             - --auto-compaction-mode=periodic
             - --auto-compaction-retention=5m
             - --quota-backend-bytes=8589934592
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-          # Lets a member that has lost its volume rejoin. See docs/kubernetes-operations.md.
+          # Lets a member that has lost its volume rejoin. See docs/deploy/containers.md.
           envFrom:
             - configMapRef: {name: etcd-join, optional: true}
           ports:

@@ -1,5 +1,5 @@
 # The replicas' certificate, used as both server and client. It names the Services and each pod. If etcd requires authentication, the
-# common name is the etcd user. See docs/etcd.md.
+# common name is the etcd user. See docs/deploy/etcd.md.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:

@@ -1,4 +1,4 @@
-# Mutual TLS on the replicas' ports. See docs/kubernetes-tls.md. Add it to `dev` or `production`:
+# Mutual TLS on the replicas' ports. See docs/deploy/containers.md. Add it to `dev` or `production`:
 #
 #   components: [../../components/tls]
 #

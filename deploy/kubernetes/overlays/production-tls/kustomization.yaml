@@ -1,5 +1,5 @@
 # `production` with certificates from cert-manager. Create an Issuer `metasrv` in the namespace, and set your domain in
-# components/cert-manager. If etcd uses TLS, add the patch components/tls-etcd/metasrv.yaml. See docs/kubernetes-tls.md.
+# components/cert-manager. If etcd uses TLS, add the patch components/tls-etcd/metasrv.yaml. See docs/deploy/containers.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: metasrv

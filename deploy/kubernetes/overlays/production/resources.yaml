@@ -1,5 +1,5 @@
 # A takeover briefly needs a whole core. Any replica can become the leader, so all get the same resources.
-# See docs/sizing.md for the memory that your cluster needs.
+# See docs/deploy/production.md for the memory that your cluster needs.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

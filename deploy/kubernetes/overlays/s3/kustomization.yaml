@@ -4,7 +4,7 @@
 #   kubectl -n metasrv create secret generic datanode-storage --from-env-file=keys.env
 #
 # keys.env sets AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Applying this over an existing `dev` does not move its data to the bucket.
-# See docs/kubernetes-helm.md.
+# See docs/deploy/containers.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

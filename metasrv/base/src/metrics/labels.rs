@@ -1,4 +1,4 @@
-//! The labels of the metrics, with the meaning of each value. `docs/metrics.md` is generated from them, and a
+//! The labels of the metrics, with the meaning of each value. `docs/reference/metrics.md` is generated from them, and a
 //! test compares the values with those that the code exports.
 
 /// The values that a label can have.

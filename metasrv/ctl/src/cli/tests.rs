@@ -1,4 +1,4 @@
-//! Tests of which command lines are accepted and rejected, and that docs/metactl-commands.md covers every
+//! Tests of which command lines are accepted and rejected, and that docs/reference/metactl-commands.md covers every
 //! command.
 
 use std::time::Duration;
@@ -37,7 +37,7 @@ fn the_definition_is_consistent() {
 /// generated from `--help`, so this fails for a command that the help omits.
 #[test]
 fn the_book_names_every_command_and_has_an_example_of_it() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/metactl-commands.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metactl-commands.md");
     let page = std::fs::read_to_string(path).unwrap();
     let commands = commands();
     assert!(commands.len() >= 30, "{commands:?}");
@@ -47,10 +47,10 @@ fn the_book_names_every_command_and_has_an_example_of_it() {
     };
     for command in commands {
         let has_section = page.contains(&format!("# {command}\n"));
-        assert!(has_section, "docs/metactl-commands.md has no section for `{command}`");
+        assert!(has_section, "docs/reference/metactl-commands.md has no section for `{command}`");
         let examples = page.split("```").skip(1).step_by(2);
         let shown = examples.flat_map(str::lines).any(|line| starts(line, &command));
-        assert!(shown, "docs/metactl-commands.md has no example of `{command}`");
+        assert!(shown, "docs/reference/metactl-commands.md has no example of `{command}`");
     }
 }
 

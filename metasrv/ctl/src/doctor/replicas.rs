@@ -298,8 +298,7 @@ fn check_certificates(evidence: &Evidence, now_ms: u64) -> CheckOutcome {
     let now = std::time::Duration::from_millis(now_ms).as_secs_f64();
     let ends =
         filter_by_metric(evidence, "metasrv_tls_certificate_expiry_timestamp_seconds", |value| value > 0.0);
-    let remedy =
-        "Replace the certificate and key files (docs/tls.md). Replicas reload them without a restart.";
+    let remedy = "Replace the certificate and key files (docs/deploy/security.md). Replicas reload them without a restart.";
     let expired: Vec<&str> = ends.iter().filter(|(_, end)| *end <= now).map(|(name, _)| *name).collect();
     if !expired.is_empty() {
         return CheckOutcome::bad("certificates", format!("expired on {}", format_list(&expired)), remedy);

@@ -4,7 +4,7 @@ use crate::leader::Leader;
 use crate::node_state::{Node, PortAfterExit, ProbeState};
 
 impl Leader {
-    /// Returns the value of `Node.port_probe` for a datanode. docs/failover-detection.md lists the values.
+    /// Returns the value of `Node.port_probe` for a datanode. docs/design/failover.md lists the values.
     pub fn port_probe_name(&self, node: &Node) -> &'static str {
         let evidence = &node.port_evidence;
         let responds = if node.port == ProbeState::Responsive { Some(true) } else { evidence.responds };

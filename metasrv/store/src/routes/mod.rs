@@ -1,5 +1,5 @@
 //! The route table: every replica's cache of all routes, which it streams to watching clients.
-//! `docs/routes-stream.md` describes the guarantees.
+//! `docs/build/protocol.md` describes the guarantees.
 //!
 //! The table has its own watch, separate from the mirror's. A replica gives up its mirror when it becomes the
 //! leader, but keeps its route table, so a leader change does not affect clients. The cost is a second event

@@ -1,4 +1,4 @@
-//! Constructors for the event log entries listed in `docs/events.md`.
+//! Constructors for the event log entries listed in `docs/reference/events.md`.
 //!
 //! The events of migrations and drains are built in the control crate, in `procedures/events.rs`.
 

@@ -1,4 +1,4 @@
-//! Describes each kind of key that [`Keys`](super::keys::Keys) builds. `docs/keys.md` is generated from this
+//! Describes each kind of key that [`Keys`](super::keys::Keys) builds. `docs/reference/keys.md` is generated from this
 //! list, and a test compares it with the keys that are built.
 
 /// One kind of key in the metadata store.

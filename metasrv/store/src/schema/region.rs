@@ -30,7 +30,7 @@ pub struct Region {
     granted: BootTime,
 }
 
-const _: () = assert!(size_of::<(RegionId, Region)>() <= 48, "docs/sizing.md counts on this size");
+const _: () = assert!(size_of::<(RegionId, Region)>() <= 48, "docs/deploy/production.md counts on this size");
 
 /// The fields of a route other than node and epoch. Regions without a key range share the whole value. The
 /// others share only `common`.

@@ -114,7 +114,7 @@ impl Project {
         changed.map(|()| self).map_err(|error| format!("{}: {error}", path.display()))
     }
 
-    /// Starts [`ADDED_DATANODE`] with the command of docs/deploy.md.
+    /// Starts [`ADDED_DATANODE`] with the command of docs/deploy/containers.md.
     ///
     /// # Errors
     /// The tool fails.

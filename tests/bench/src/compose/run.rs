@@ -203,7 +203,7 @@ async fn add_a_datanode(project: &Project, world: &World, figures: &mut Figures)
     Ok(())
 }
 
-/// One replica after the other, as docs/deploy.md tells it.
+/// One replica after the other, as docs/deploy/containers.md tells it.
 async fn restart_with_a_new_configuration(
     project: &Project,
     world: &World,

@@ -20,7 +20,7 @@ use crate::space::store;
 use crate::upgrade::user::User;
 use crate::wait::{eventually, now};
 
-/// The kinds of `docs/events.md` that leave no event in the store: one is logged only, one is said of what cannot be read.
+/// The kinds of `docs/reference/events.md` that leave no event in the store: one is logged only, one is said of what cannot be read.
 const NOT_STORED: [&str; 2] = ["restart_over", "unreadable"];
 
 /// The kinds of events of the first release, a line each. The installation produces all of them.

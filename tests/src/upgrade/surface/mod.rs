@@ -56,7 +56,7 @@ pub async fn lists(programs: &Programs, sources: &Path) -> Lists {
         ("documents.txt", asked.fields),
         ("exits.txt", asked.exits),
         ("http.txt", http),
-        ("metrics.txt", metrics(&served, &table(sources, "docs/metrics.md"))),
+        ("metrics.txt", metrics(&served, &table(sources, "metrics.md"))),
         ("events.txt", events(sources)),
     ]);
     lists
@@ -64,7 +64,7 @@ pub async fn lists(programs: &Programs, sources: &Path) -> Lists {
 
 /// The JSON fields of `metactl` in its reference page, which is generated from the code. They include those that only a fault shows.
 fn documented_fields(sources: &Path) -> BTreeSet<String> {
-    let page = std::fs::read_to_string(sources.join("docs/metactl-json.md")).expect("the page exists");
+    let page = reference_page(sources, "metactl-json.md");
     let mut items = BTreeSet::new();
     for (heading, rows) in page.split("\n### ").skip(1).filter_map(|section| section.split_once('\n')) {
         for row in rows.lines().filter(|row| row.starts_with("| `")) {
@@ -90,7 +90,7 @@ fn events(sources: &Path) -> BTreeSet<String> {
             }
         }
     }
-    let book = table(sources, "docs/events.md");
+    let book = table(sources, "events.md");
     book.iter().flat_map(|row| quoted(&row[0])).filter(|kind| text.contains(&format!("\"{kind}\""))).collect()
 }
 
@@ -105,9 +105,16 @@ fn metrics(served: &str, book: &[Vec<String>]) -> BTreeSet<String> {
     names.chain(labels).collect()
 }
 
+/// Reads a generated page of the manual. Releases up to 0d3ef40 have no folder `reference`.
+fn reference_page(sources: &Path, page: &str) -> String {
+    let folder = sources.join("docs/reference");
+    let path = if folder.exists() { folder } else { sources.join("docs") }.join(page);
+    std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+}
+
 /// The rows of the tables of a page, without their headings, that begin with a name in backticks.
 fn table(sources: &Path, page: &str) -> Vec<Vec<String>> {
-    let text = std::fs::read_to_string(sources.join(page)).unwrap_or_else(|error| panic!("{page}: {error}"));
+    let text = reference_page(sources, page);
     let rows = text.lines().filter_map(|line| line.strip_prefix("| `"));
     rows.map(|row| format!("`{row}").split('|').map(|cell| cell.trim().to_owned()).collect()).collect()
 }

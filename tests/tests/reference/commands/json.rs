@@ -1,4 +1,4 @@
-//! Generates docs/metactl-json.md from the structs that `metactl` serialises, and from their fields' doc comments.
+//! Generates docs/reference/metactl-json.md from the structs that `metactl` serialises, and from their fields' doc comments.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -301,10 +301,10 @@ fn has_commands(object: &Object) -> bool {
     OUTPUTS.iter().any(|output| output.2 == object.id)
 }
 
-/// Turns each path of a page, such as docs/health.md, into a link.
+/// Turns each path of a page, such as docs/runbook.md, into a link.
 fn link_pages(doc: &str) -> String {
     let link = |word: &str| match word.strip_prefix("docs/").and_then(|rest| rest.split_once(".md")) {
-        Some((page, rest)) => format!("[{page}]({page}.md){rest}"),
+        Some((page, rest)) => format!("[{page}](../{page}.md){rest}"),
         None => word.to_owned(),
     };
     doc.split(' ').map(link).collect::<Vec<_>>().join(" ")
@@ -335,7 +335,7 @@ fn the_json_fields_match_their_page() {
         blocks.extend([format!("### {}", Page::title(object)), page.table(object)]);
         next += 1;
     }
-    check_generated("docs/metactl-json.md", "fields", &blocks.join("\n\n"));
+    check_generated("docs/reference/metactl-json.md", "fields", &blocks.join("\n\n"));
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! Explains why regions have no writer: first the faults of their datanodes, then the obstacles to moving
-//! them. `docs/health-causes.md` lists the codes and their cures.
+//! them. `docs/runbook.md` lists the codes and their cures.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Test doubles: a minimal route watch client that follows `docs/routes-stream.md`, and a simulated store
+//! Test doubles: a minimal route watch client that follows `docs/build/protocol.md`, and a simulated store
 //! that logs its events.
 
 use std::collections::BTreeMap;
