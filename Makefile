@@ -32,16 +32,17 @@ SKIP := sh tools/skip.sh
 
 include tools/proof.mk tools/upgrade.mk
 
-.PHONY: help build run check reference package crates dashboard-picture bench scale chaos mutants coverage \
+.PHONY: help build run check reference docs package crates dashboard-picture bench scale chaos mutants coverage \
 	test test-all test-deep test-rest quick-tests build-rest rest-tests other-tests doc-tests deep-tools tools-tests \
 	test-manual test-machines test-current-etcd test-export test-compose debug-compose test-kubernetes test-package \
 	lint lint-format lint-clippy lint-small-datanode lint-python lint-page fmt fmt-page \
-	etcd current-etcd postgres chromium nginx curl lint-tools page-tools zookeeper deploy-tools helm s3 python-example promtool
+	etcd current-etcd postgres chromium nginx curl lint-tools page-tools zookeeper deploy-tools helm s3 python-example promtool mdbook
 
 help:
 	@echo 'Run and build'
 	@echo '  make run                run a cluster on this machine; ARGS="--embedded" needs no etcd, ARGS="--for 20s" stops by itself'
 	@echo '  make build              build metasrv, metactl and datanode into target/debug'
+	@echo '  make docs               build the manual as a site with search, into target/docs'
 	@echo '  make package            build a Debian package and a tar archive into target/dist'
 	@echo '  make crates             run cargo package for every public crate'
 	@echo 'Test (tests/README.md)'
@@ -51,7 +52,7 @@ help:
 	@echo '  make check P=control    run clippy and the tests of one crate; ARGS=failover selects tests by name;'
 	@echo '                          P=datanode-postgres needs make postgres'
 	@echo 'Parts of these, and other tests'
-	@echo '  make test-manual        run the commands of the README and the tutorials'
+	@echo '  make test-manual        run the commands of the README and the tutorials, and check the links of the site'
 	@echo '  make test-machines      follow the install, scale and backup pages in containers (root, Docker)'
 	@echo '  make test-compose       run deploy/compose and examples/accounts in containers (Docker); ARGS="--tool docker-compose"'
 	@echo '  make test-kubernetes    run the overlays and the chart on real clusters (root, Docker); ARGS=dev runs one case'
@@ -137,9 +138,9 @@ tools-tests: etcd postgres chromium s3
 	@$(STAGE) build $(CARGO) build $(EVERYTHING)
 	@$(STAGE) tests env $(TESTS) tools --workspace
 
-# Checks the manual's Rust blocks, and runs the commands of the README and the tutorials.
+# Checks the site's links and the manual's Rust blocks, and runs the commands of the README and the tutorials.
 test-manual: export METASRV_BIN_DIR := $(TARGET)/debug
-test-manual: etcd postgres curl
+test-manual: etcd postgres curl docs
 	$(CARGO) build $(EVERYTHING)
 	python3 tests/manual/snippets.py
 	python3 tests/manual/tutorials.py
@@ -158,6 +159,9 @@ reference: export METASRV_BIN_DIR := $(TARGET)/debug
 reference:
 	$(CARGO) build $(EVERYTHING)
 	UPDATE_GOLDEN=1 $(CARGO) test --workspace --test system reference::
+
+docs: mdbook
+	PATH="$(TARGET)/mdbook/bin:$$PATH" python3 tools/build-docs.py $(TARGET)/docs
 
 # The first run for a crate compiles its dependencies again, with that crate's features.
 check:
@@ -248,7 +252,8 @@ test-kubernetes: etcd helm s3
 
 package:
 	$(CARGO) build --locked --release -p metasrv -p datanode-reference --bins
-	sh deploy/package/build.sh $(TARGET)/release $(TARGET)/dist
+	@if $(MAKE) mdbook; then $(MAKE) docs; else rm -rf $(TARGET)/docs; $(SKIP) docs 'without mdBook, the manual is packaged only as Markdown'; fi
+	sh deploy/package/build.sh $(TARGET)/release $(TARGET)/dist $(TARGET)/docs
 
 test-package: package
 	sh tools/test-package.sh $(TARGET)/dist
@@ -315,6 +320,10 @@ helm:
 # MinIO, and Garage as a server that must be refused.
 s3:
 	@sh tools/install-conda.sh $(TARGET)/s3 minio-server=2025.01.20.14.49.07 garage=2.2.0 || [ -z "$$CI" ]
+
+# Without micromamba or conda, `cargo install --locked mdbook mdbook-mermaid` provides the two programs.
+mdbook:
+	@{ command -v mdbook && command -v mdbook-mermaid; } >/dev/null || sh tools/install-conda.sh $(TARGET)/mdbook mdbook=0.5.2 mdbook-mermaid=0.17.0
 
 # gRPC for examples/python.
 python-example:

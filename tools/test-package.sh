@@ -24,6 +24,7 @@ for install in 'dpkg -i /dist/*.deb' 'groupadd metasrv; dpkg -i /dist/*.deb' 'ta
 eval "$INSTALL"
 systemd-analyze verify --man=no metasrv.service datanode.service metasrv-snapshot.service metasrv-snapshot.timer
 metasrv config check --config "$(find /etc /usr/local/etc -name metasrv.toml)"
+find /usr -path '*/doc/metasrv/html/index.html' | grep .
 metasrv playground --for 20s </dev/null >/log || { cat /log; exit 1; }
 metasrv playground --for 40s </dev/null >/log &
 sleep 12

@@ -1,14 +1,16 @@
 #!/bin/sh
 # Makes a Debian package and a tar archive of built programs. Needs dpkg-deb and binutils, and no root.
 #
-#   deploy/package/build.sh PROGRAMS OUT
+#   deploy/package/build.sh PROGRAMS OUT [SITE]
 #
+# SITE is the directory that `make docs` builds. If it exists, the packages include it.
 # PACKAGE_GZIP_LEVEL=1 compresses faster than the default of 9.
 set -eu
 umask 022
 
 programs=${1:?the directory of metasrv, metactl and datanode}
 out=${2:?where to put the packages}
+site=${3:-}
 level=${PACKAGE_GZIP_LEVEL:-9}
 here=$(cd "$(dirname "$0")" && pwd)
 top=$here/../..
@@ -52,6 +54,7 @@ done
 install -m 644 -t "$root/usr/lib/systemd/system" "$here/metasrv-snapshot.service" "$here/metasrv-snapshot.timer"
 install -D -m 644 -t "$root/etc/metasrv" "$here/metasrv.toml" "$here/datanode.env"
 cp -r "$top/README.md" "$top/CHANGELOG.md" "$top/docs" "$share/doc/metasrv"
+[ ! -d "$site" ] || cp -r "$site" "$share/doc/metasrv/html"
 cp "$top/LICENSE" "$share/doc/metasrv/copyright"
 
 libc=$(objdump -T "$root"/usr/bin/* | sed -n 's/.*GLIBC_\([0-9.]*\).*/\1/p' | sort -V | tail -1)
