@@ -33,8 +33,8 @@ SKIP := sh tools/skip.sh
 include tools/proof.mk tools/upgrade.mk
 
 .PHONY: help build run check reference docs package crates dashboard-picture bench scale chaos mutants coverage \
-	test test-all test-deep test-rest quick-tests build-rest rest-tests other-tests doc-tests deep-tools tools-tests \
-	test-manual test-machines test-current-etcd test-export test-compose debug-compose test-kubernetes test-package \
+	test test-all test-deep test-rest quick-tests build-rest rest-tests other-tests doc-tests deep-tools tools-programs tools-tests \
+	test-manual test-install test-machines test-current-etcd test-export test-compose debug-compose test-kubernetes test-package \
 	lint lint-format lint-clippy lint-small-datanode lint-python lint-page fmt fmt-page \
 	etcd current-etcd postgres chromium nginx curl lint-tools page-tools zookeeper deploy-tools helm s3 python-example promtool mdbook
 
@@ -53,6 +53,7 @@ help:
 	@echo '                          P=datanode-postgres needs make postgres'
 	@echo 'Parts of these, and other tests'
 	@echo '  make test-manual        run the commands of the README and the tutorials, and check the links of the site'
+	@echo '  make test-install       install the last commit from a git URL, as the README says (root, apt-get)'
 	@echo '  make test-machines      follow the install, scale and backup pages in containers (root, Docker)'
 	@echo '  make test-compose       run deploy/compose and examples/accounts in containers (Docker); ARGS="--tool docker-compose"'
 	@echo '  make test-kubernetes    run the overlays and the chart on real clusters (root, Docker); ARGS=dev runs one case'
@@ -132,7 +133,11 @@ doc-tests:
 	@$(TESTS) plain --workspace --doc
 
 deep-tools:
-	@$(PARTS) tools-tests test-machines test-export lint-small-datanode
+	@$(PARTS) tools-tests test-machines test-install test-export lint-small-datanode
+
+# Compiles ahead of `make test-install`.
+tools-programs:
+	python3 tests/manual/install.py --build-only
 
 tools-tests: etcd postgres chromium s3
 	@$(STAGE) build $(CARGO) build $(EVERYTHING)
@@ -144,6 +149,10 @@ test-manual: etcd postgres curl docs
 	$(CARGO) build $(EVERYTHING)
 	python3 tests/manual/snippets.py
 	python3 tests/manual/tutorials.py
+
+test-install:
+	@if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null && [ -e .git ]; then python3 tests/manual/install.py; \
+	else $(SKIP) $@ 'it needs root, apt-get and a git clone'; fi
 
 HAS_DOCKER := docker info >/dev/null 2>&1
 HAS_S3 := [ -x $(TARGET)/s3/bin/minio ]

@@ -1,0 +1,62 @@
+#!/usr/bin/env python3
+"""Runs the README's installation without a clone, and then a playground of the installed programs.
+
+    python3 tests/manual/install.py [--build-only]
+
+Needs root and apt-get, because the README's block installs packages. The block gets this repository as a local git
+URL, so it does not see uncommitted changes. It makes debug builds, which compile several times faster.
+"""
+
+import argparse
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from pages import ROOT, read_blocks
+
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
+
+# The only changes to the README's commands.
+PRELUDE = """
+sudo() { "$@"; }
+apt-get() {
+    command apt-get -qq update || true
+    DEBIAN_FRONTEND=noninteractive command apt-get -qq -o DPkg::Lock::Timeout=600 --yes "$@"
+}
+cargo() { command cargo "$@" --debug; }
+"""
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description="Tests the README's installation without a clone.")
+    parser.add_argument("--build-only", action="store_true", help="only fill Cargo's cache for a later run")
+    build_only = parser.parse_args().build_only
+    [block] = [block for block in read_blocks("README.md") if "--git" in block.text]
+    # The directory is outside the clone, whose .cargo/config.toml would supply a replacement for protoc.
+    with tempfile.TemporaryDirectory(prefix="metasrv-install-") as directory:
+        environment = {name: value for name, value in os.environ.items() if not name.startswith(("PROTOC", "METASRV_"))}
+        environment |= {
+            "URL": ROOT.as_uri(),
+            "CARGO_INSTALL_ROOT": directory,
+            "CARGO_TARGET_DIR": str(TARGET / "install"),
+            "METASRV_PLAYGROUND_DIR": f"{directory}/playground",
+            "PATH": f"{directory}/bin:{os.environ['PATH']}",
+        }
+        subprocess.run(["bash", "-ec", PRELUDE + block.text], cwd=directory, env=environment, check=True)
+        if build_only:
+            return 0
+        installed = {program.name for program in Path(directory, "bin").iterdir()}
+        assert installed == set(block.options["binaries"].split(",")), installed
+        playground = ["metasrv", "playground", "--embedded", "--for", "10s"]
+        output = subprocess.check_output(
+            playground, cwd=directory, env=environment, stdin=subprocess.DEVNULL, text=True
+        )
+        assert output.endswith(" 0 lost\n"), output
+    print("1 passed, 0 failed")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
