@@ -119,6 +119,8 @@ pub(crate) enum RouteUpdateError {
 pub(crate) struct RouteTable {
     routes: HashMap<u64, Route>,
     followers: FollowersByRegion,
+    /// The datanodes whose latest route announced TLS.
+    tls_nodes: HashSet<u64>,
     revision: u64,
     /// The parts of a snapshot that is still being received.
     staged: Option<PartialSnapshot>,
@@ -149,6 +151,10 @@ impl RouteTable {
     pub(crate) fn followers(&self, route: &Route) -> Option<&Arc<Followers>> {
         let is_current = || self.get(route.region_id).is_some_and(|known| known.epoch == route.epoch);
         self.followers.0.get(&route.region_id).filter(|_| is_current())
+    }
+
+    pub(crate) fn has_tls(&self, node_id: u64) -> bool {
+        self.tls_nodes.contains(&node_id)
     }
 
     /// Returns whether the table has any region of the keyspace with this id.
@@ -312,6 +318,10 @@ impl RouteTable {
             RouteFollower { node_id: follower.node_id, node_addr }
         });
         let followers = followers.collect();
+        match route.node_has_tls {
+            true => self.tls_nodes.insert(route.node_id),
+            false => self.tls_nodes.remove(&route.node_id),
+        };
         Route {
             region_id: route.region_id,
             node_id: route.node_id,

@@ -138,6 +138,12 @@ impl RouteCache {
         self.call_with_retries(region.into(), RetryState::new(limit, RetryPolicy::IfTransient), call).await
     }
 
+    /// Returns whether the datanode of `route` has announced that its port expects the cluster's mutual TLS.
+    /// Nodes of the shard layer announce that. A datanode that announces nothing may still expect TLS.
+    pub fn has_tls(&self, route: &Route) -> bool {
+        self.with_table(|table| table.has_tls(route.node_id))
+    }
+
     async fn call_with_retries<T, A: Future<Output = Result<T, Status>>>(
         &self,
         RegionId(id): RegionId,

@@ -87,6 +87,14 @@ impl ClientTls {
         ClientTls { name: Some(name.to_owned()), ..self.clone() }
     }
 
+    /// Returns a TLS 1.3 client with the same files that offers `protocol` through ALPN.
+    ///
+    /// # Errors
+    /// The files cannot be read, or their contents are invalid.
+    pub fn offering(&self, protocol: &'static [u8]) -> Result<ClientTls, TlsError> {
+        ClientTls::with_protocol(self.files.clone(), protocol)
+    }
+
     /// Returns the expiry time of the client certificate, or `None` if there is no client certificate.
     pub fn expires_at(&self) -> Option<SystemTime> {
         self.reloading.current().1

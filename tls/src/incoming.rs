@@ -173,6 +173,17 @@ async fn handshake(
 }
 
 impl Incoming {
+    /// Returns the address of the client.
+    ///
+    /// # Errors
+    /// The connection is already closed.
+    pub fn peer_addr(&self) -> io::Result<SocketAddr> {
+        match &self.line {
+            AcceptedStream::Plain(stream) => stream.peer_addr(),
+            AcceptedStream::Secured(stream) => stream.get_ref().0.peer_addr(),
+        }
+    }
+
     fn new(line: AcceptedStream, peer: Peer, from: SocketAddr, told: &UnservedCallback) -> Incoming {
         let (until, told) = (Box::pin(sleep(HANDSHAKE_TIMEOUT)), Arc::clone(told));
         Incoming {

@@ -121,6 +121,9 @@ event_kinds! {
     /// A storage that was down works again: for 30 s, most of its datanodes have completed their test writes
     /// and accepted the leader's connections.
     StorageRecovered = "storage_recovered";
+    /// A datanode found that its storage has lost commits, as after a restore or a failover to a lagging
+    /// replica. The datanode has reloaded the affected regions, and serves what the storage still has.
+    StorageRewound = "storage_rewound";
     /// An operator set the mode of automatic balancing.
     BalanceChanged = "balance_changed";
     /// An operator set the number of followers (read-only copies) for regions that belong to no keyspace.

@@ -203,7 +203,9 @@ impl Leader {
         let mut entry = self.nodes.entry(*node).or_default();
         entry.last_activity_ms = wall_ms;
         entry.heartbeat_count = entry.heartbeat_count.saturating_add(1);
-        let changed = entry.addr != addr || (process.is_some() && entry.process != process);
+        let changed = entry.addr != addr
+            || (process.is_some() && entry.process != process)
+            || info.is_some_and(|info| info.port_has_tls != entry.port_has_tls);
         if changed {
             if entry.addr != addr {
                 entry.port = ProbeState::Unknown;
@@ -220,6 +222,7 @@ impl Leader {
             entry.host.clone_from(&info.host);
             (entry.weight, entry.max_regions) = (info.weight, info.max_regions);
             entry.keyspaces.assign(&info.keyspaces);
+            entry.port_has_tls = info.port_has_tls;
         }
         if node.role == Role::Datanode {
             let listening = self.nodes.silence_clock();

@@ -70,6 +70,8 @@ pub struct Node {
     pub hostname: Box<str>,
     /// Zone label of the node. Empty if not reported.
     pub zone: String,
+    /// Whether the node has announced that its port expects TLS.
+    pub port_has_tls: bool,
     /// Machine label of the node. Empty if not reported.
     pub host: String,
     /// Wall-clock time of the last heartbeat, in milliseconds. For display only.
@@ -278,6 +280,7 @@ impl Node {
             port_answers: self.port != ProbeState::Unknown && self.process == self.holder.current(),
             keyspaces: self.keyspaces.clone(),
             max_regions: self.max_regions,
+            port_has_tls: self.port_has_tls,
         }
     }
 

@@ -540,6 +540,7 @@ pub fn build_state(keys: &Keys, state: MirroredState) -> Result<LoadedState, Tak
         node.host = held.value.host;
         (node.weight, node.max_regions) = (held.value.weight, held.value.max_regions);
         node.keyspaces.assign(&held.value.keyspaces);
+        node.port_has_tls = held.value.port_has_tls;
         // The lease record is written asynchronously, and may describe the port of an earlier process.
         let is_current = node.holder.current().is_some_and(|process| process.epoch == held.value.node_epoch);
         node.port =

@@ -223,6 +223,11 @@ impl Leader {
         self.mark_unserved(node);
     }
 
+    /// Records the event for a process that has reloaded regions because its storage lost commits.
+    pub fn record_rewound(&self, node: &NodeKey, regions: &[u64]) {
+        self.record_event(event::storage_rewound(node, regions));
+    }
+
     /// Returns the targets of an instruction to open these regions. Omits regions that wait for recovery
     /// after a restore. Also omits keyspace regions whose epoch has changed, because their current range
     /// belongs to another epoch.

@@ -96,7 +96,7 @@ pub fn group_events<E: Borrow<Event>>(events: &[E]) -> Vec<Vec<&E>> {
                 vec![GroupKey::Id(event.procedure_id), GroupKey::Id(event.cause_id)]
             }
             EventKind::NodeReturned | EventKind::RegionEpochRaised => vec![returned],
-            EventKind::NodeJoined => vec![GroupKey::Similar(&event.kind, "", "")],
+            EventKind::NodeJoined | EventKind::StorageRewound => vec![GroupKey::Similar(&event.kind, "", "")],
             EventKind::RegionOpenFailed
             | EventKind::RegionRecovered
             | EventKind::NodeRefused
@@ -224,6 +224,7 @@ fn headline<'a>(head: &'a Event, group: &[&Event]) -> (String, &'a str) {
         EventKind::PortUnreachable => format!("port of {nodes} is unreachable"),
         EventKind::StorageDown => "a storage is down".to_owned(),
         EventKind::StorageRecovered => "a storage recovered".to_owned(),
+        EventKind::StorageRewound => format!("storage of {nodes} lost commits"),
         EventKind::RegionHotKey => format!("hot key in {regions}"),
         EventKind::ProcessEnded => format!("{nodes} exited"),
         EventKind::FencingOn => "fencing mode on".to_owned(),

@@ -198,6 +198,10 @@ pub struct HeartbeatRequest {
     pub follower_set: ::core::option::Option<
         ::prost::alloc::boxed::Box<super::super::super::metasrv::v1::FollowerSet>,
     >,
+    /// Regions that this process has reloaded because their storage lost commits, as in a failover to a lagging
+    /// replica. Each is sent once. The leader only records an event.
+    #[prost(uint64, repeated, tag = "111")]
+    pub rewound_region_ids: ::prost::alloc::vec::Vec<u64>,
     #[prost(oneof = "heartbeat_request::NodeWorkloads", tags = "10, 11, 12")]
     pub node_workloads: ::core::option::Option<heartbeat_request::NodeWorkloads>,
 }
@@ -281,6 +285,10 @@ pub struct NodeInfo {
     /// Maximum number of regions that metasrv places on this datanode. 0 means no limit.
     #[prost(uint32, tag = "104")]
     pub max_regions: u32,
+    /// Whether the datanode's port expects the cluster's mutual TLS. Routes repeat this flag. False announces
+    /// nothing: the port may be plain, or its clients are configured for TLS.
+    #[prost(bool, tag = "105")]
+    pub port_has_tls: bool,
 }
 /// Sent by GreptimeDB peers and ignored by metasrv, as are the workload and topic messages.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

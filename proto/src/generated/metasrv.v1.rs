@@ -684,6 +684,9 @@ pub struct Route {
     /// Zone of the owning datanode. Set only if the region has followers.
     #[prost(string, tag = "10")]
     pub zone: ::prost::alloc::string::String,
+    /// Whether the owning datanode has announced that `node_addr` expects the cluster's mutual TLS.
+    #[prost(bool, tag = "11")]
+    pub node_has_tls: bool,
 }
 /// The range of keys that a region owns, compared bytewise. In a hash keyspace, the bounds apply to key
 /// hashes.
@@ -2727,6 +2730,9 @@ pub struct NodeLeaseRecord {
     /// The datanode's `NodeInfo.max_regions`. 0 means no limit.
     #[prost(uint32, tag = "12")]
     pub max_regions: u32,
+    /// The datanode's `NodeInfo.port_has_tls`.
+    #[prost(bool, tag = "13")]
+    pub port_has_tls: bool,
 }
 /// A batch of one datanode's heartbeat statistics. Written asynchronously, so the record may lag.
 #[derive(Clone, PartialEq, ::prost::Message)]

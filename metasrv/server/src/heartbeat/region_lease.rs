@@ -64,6 +64,9 @@ impl HeartbeatHandler for RegionLeaseHandler {
         if !request.given_up_regions.is_empty() {
             leader.record_given_up(&context.node, process, &request.given_up_regions);
         }
+        if !request.rewound_region_ids.is_empty() {
+            leader.record_rewound(&context.node, &request.rewound_region_ids);
+        }
         if let Some(set) = &request.region_set {
             match leader.grant_set(&context.node, process, set, &request.region_stats, context.now) {
                 SetGrant::DigestMismatch => tracing::warn!(

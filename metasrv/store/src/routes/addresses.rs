@@ -8,7 +8,7 @@
 //! Two records carry a datanode's address, and the more recently written one wins. The node record is written
 //! before the process gets its first lease. The lease record is written in the background. It also covers a
 //! node that moved without a restart, and a public peer that has no process record. Only the lease record
-//! carries the zone.
+//! carries the zone, and whether the port has TLS.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,6 +28,8 @@ struct DatanodeEntry {
     at: i64,
     /// The datanode's zone, or an empty string if it reports none.
     zone: Box<str>,
+    /// Whether the datanode has announced that its port expects TLS.
+    has_tls: bool,
     /// Whether the datanode's current process has exited.
     ended: bool,
     /// Ids of the regions routed to the datanode.
@@ -53,6 +55,7 @@ impl DatanodeIndex {
                 addr: Arc::from(""),
                 at: 0,
                 zone: Box::default(),
+                has_tls: false,
                 ended: false,
                 regions,
             });
@@ -94,6 +97,18 @@ impl DatanodeIndex {
         let known = self.entries.get_mut(index(number)).filter(|known| *known.zone != *zone)?;
         known.zone = Box::from(zone);
         Some(number)
+    }
+
+    /// Records whether a datanode's port expects TLS. Returns the datanode's number if that changed.
+    pub fn set_has_tls(&mut self, node: NodeKey, has_tls: bool) -> Option<NodeNumber> {
+        let number = self.number(node);
+        let known = self.entries.get_mut(index(number))?;
+        (std::mem::replace(&mut known.has_tls, has_tls) != has_tls).then_some(number)
+    }
+
+    /// Returns whether the datanode's port expects TLS.
+    pub fn has_tls(&self, number: NodeNumber) -> bool {
+        self.entries.get(index(number)).is_some_and(|known| known.has_tls)
     }
 
     /// Adds a region to a datanode.

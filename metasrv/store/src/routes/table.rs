@@ -160,6 +160,9 @@ impl RouteTableState {
             if let Some(zone) = &heard.zone {
                 self.addresses.set_zone(heard.node, zone);
             }
+            if let Some(has_tls) = heard.has_tls {
+                self.addresses.set_has_tls(heard.node, has_tls);
+            }
         }
         self.placements = Placements::default();
         for (region, nodes) in &listed.placements {
@@ -251,6 +254,8 @@ impl RouteTableState {
 
     fn update_node(&mut self, heard: &NodeUpdate, at: i64) {
         let moved = self.addresses.update_address(heard.node, &heard.addr, heard.at);
+        let moved =
+            heard.has_tls.and_then(|has_tls| self.addresses.set_has_tls(heard.node, has_tls)).or(moved);
         let ended = heard.ended.and_then(|ended| self.addresses.set_ended(heard.node, ended));
         let rezoned = heard.zone.as_ref().and_then(|zone| self.addresses.set_zone(heard.node, zone));
         let Some(number) = moved.or(ended).or(rezoned) else { return };
@@ -352,6 +357,7 @@ impl RouteTableState {
             region_id: region,
             node_id: node.id.0,
             node_addr: self.addresses.addr(entry.node).to_owned(),
+            node_has_tls: self.addresses.has_tls(entry.node),
             epoch: entry.epoch,
             group: self.labels.text(entry.label).to_owned(),
             revision: unsigned(entry.revision),
@@ -403,7 +409,7 @@ struct ListedRecords {
     keyspaces: BTreeMap<String, KeyspaceRecord>,
 }
 
-/// A datanode's address, zone and process state, taken from its node record or lease record.
+/// A datanode's address, attributes and process state, taken from its node record or lease record.
 struct NodeUpdate {
     node: NodeKey,
     addr: String,
@@ -412,6 +418,8 @@ struct NodeUpdate {
     ended: Option<bool>,
     /// The datanode's zone. `None` for a node record, which does not carry it.
     zone: Option<String>,
+    /// Whether the datanode's port expects TLS. `None` for a node record, which does not carry that.
+    has_tls: Option<bool>,
 }
 
 impl ListedRecords {
@@ -462,11 +470,13 @@ fn decode_node_update(keys: &Keys, record: &Record) -> Option<NodeUpdate> {
             at,
             ended: None,
             zone: Some(lease.zone),
+            has_tls: Some(lease.port_has_tls),
         });
     }
     let node = keys.parse_node(&record.key).filter(is_datanode)?;
     let process = read::<NodeRecord>(record)?;
-    Some(NodeUpdate { node, addr: process.addr, at, ended: Some(!process.ended.is_empty()), zone: None })
+    let ended = Some(!process.ended.is_empty());
+    Some(NodeUpdate { node, addr: process.addr, at, ended, zone: None, has_tls: None })
 }
 
 /// Returns the region and the target datanode of a migration, or `None` for any other procedure.

@@ -255,6 +255,19 @@ pub fn region_open_failed(node: &NodeKey, region: RegionId, why: &str) -> Stored
     StoredEvent { region_id: region.0, ..node_event(EventKind::RegionOpenFailed, node, why) }
 }
 
+/// Returns the event for a datanode's report that it reloaded `regions`, because its storage lost commits.
+pub fn storage_rewound(node: &NodeKey, regions: &[u64]) -> StoredEvent {
+    const MAX_NAMED_REGIONS: usize = 16;
+    let mut named: Vec<String> = regions.iter().take(MAX_NAMED_REGIONS).map(u64::to_string).collect();
+    named.extend((regions.len() > named.len()).then(|| format!("and {} more", regions.len() - named.len())));
+    let why = format!(
+        "the storage went back to an earlier state, so recent writes may be lost. Reloaded regions: {}",
+        named.join(", ")
+    );
+    let region_id = if let [only] = regions { *only } else { 0 };
+    StoredEvent { region_id, ..node_event(EventKind::StorageRewound, node, &why) }
+}
+
 /// Returns the event for a node that the leader removed because it had no regions and was silent for a day.
 pub fn node_forgotten(node: &NodeKey) -> StoredEvent {
     node_event(EventKind::NodeForgotten, node, "the node has no regions, and has been silent for a day")
