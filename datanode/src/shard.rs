@@ -11,6 +11,8 @@
 //! - The state changes only after a commit. A new owner loads it, or completes a follower's copy from the change
 //!   log; see [`Shard::CODEC`]. A new range is always loaded.
 //! - After a commit with an unknown outcome, the state is loaded again before the next write or read.
+//! - With [`Store::serials`], each write and strict read proves that the store still has every commit in the
+//!   state. If it does not, the state is loaded again.
 //! - A region runs one write at a time. Reads do not wait for it, and see every write that was acknowledged
 //!   before they began.
 //! - A write ends within the limits in [`NodeOptions`]. Dropping its future, or a panic, leaves the state and
@@ -51,10 +53,17 @@ mod following;
 mod forward;
 #[cfg(feature = "http")]
 pub mod http;
+mod kind;
+mod metrics;
 mod node;
 mod options;
+#[cfg(feature = "process")]
+mod process;
+mod queue;
 mod read;
 mod region;
+mod reload;
+mod serials;
 pub(crate) mod server;
 mod store;
 #[cfg(test)]
@@ -66,12 +75,16 @@ mod write;
 pub use change_log::{ChangeLog, LogEntry, LogHead, LogPage, LogPosition};
 pub use codec::Codec;
 pub use error::{Error, Result};
+pub use kind::KeyspaceKind;
 pub use metasrv_proto::admin::KeyRange;
 #[cfg(feature = "testing")]
 pub(crate) use node::Compare;
 pub use node::Node;
 pub use options::NodeOptions;
-pub use store::{Claim, Store};
+#[cfg(feature = "process")]
+pub use process::Process;
+pub use serials::{Serial, Serials};
+pub use store::{Claim, PoolStatus, Store};
 pub use virtual_time::wait_for_io;
 pub use write::Turn;
 
@@ -82,6 +95,10 @@ pub use write::Turn;
 pub trait Shard: Sized + Send + Sync + 'static {
     /// The keyspace that this service serves. metasrv gives the node no regions of other keyspaces.
     const KEYSPACE: &'static str;
+
+    /// The kind of keyspace that this service needs. The node then opens no region of the other kind, in which it
+    /// would not find its rows. `None` accepts either kind.
+    const KIND: Option<KeyspaceKind> = None;
 
     /// The store that has the rows of all regions.
     type Store: Store;

@@ -39,6 +39,7 @@ enum Held {
 
 #[derive(Default)]
 struct State {
+    server: watch::Sender<String>,
     held: watch::Sender<Held>,
     delay_ms: AtomicU64,
     connections: AtomicU64,
@@ -51,7 +52,7 @@ struct State {
 pub struct Proxy {
     addr: SocketAddr,
     state: Arc<State>,
-    _task: JoinSet<()>,
+    task: JoinSet<()>,
 }
 
 impl Proxy {
@@ -65,6 +66,7 @@ impl Proxy {
         let listener = TcpListener::bind((host, port)).await.expect("a free port");
         let addr = listener.local_addr().expect("the listener is bound");
         let (state, mut task) = (Arc::<State>::default(), JoinSet::new());
+        state.server.send_replace(server);
         let shared = Arc::clone(&state);
         task.spawn(async move {
             let mut connections = JoinSet::new();
@@ -72,18 +74,33 @@ impl Proxy {
                 while connections.try_join_next().is_some() {}
                 let (number, held) = (shared.connections.fetch_add(1, SeqCst), shared.held.subscribe());
                 let passage = Passage { held, number, ports: (peer.port(), port), known: None };
-                connections.spawn(relay(client, server.clone(), Arc::clone(&shared), passage));
+                connections.spawn(relay(client, Arc::clone(&shared), passage));
                 if connections.len() >= MAX_CONNECTIONS {
                     connections.join_next().await;
                 }
             }
         });
-        Proxy { addr, state, _task: task }
+        Proxy { addr, state, task }
     }
 
     /// Returns the proxy's `host:port`.
     pub fn addr(&self) -> String {
         self.addr.to_string()
+    }
+
+    /// Returns the proxy's port.
+    pub fn port(&self) -> u16 {
+        self.addr.port()
+    }
+
+    /// Sends new connections to another server, as a name does that has moved. Open connections stay.
+    pub fn retarget(&self, server: String) {
+        self.state.server.send_replace(server);
+    }
+
+    /// Stops the proxy, and closes its connections. Held traffic is lost.
+    pub fn disconnect(&mut self) {
+        self.task.abort_all();
     }
 
     /// Returns the proxy's address as an HTTP URL.
@@ -132,13 +149,9 @@ impl Proxy {
     }
 }
 
-async fn relay(
-    mut client: TcpStream,
-    server: String,
-    state: Arc<State>,
-    mut passage: Passage,
-) -> io::Result<()> {
+async fn relay(mut client: TcpStream, state: Arc<State>, mut passage: Passage) -> io::Result<()> {
     passage.wait_until_open().await?;
+    let server = state.server.borrow().clone();
     let mut server = TcpStream::connect(server).await?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;

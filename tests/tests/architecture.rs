@@ -161,7 +161,10 @@ fn allowed_dependencies() -> BTreeMap<&'static str, &'static [&'static str]> {
         ("metasrv-trace", &[]),
         ("metasrv-settings", &[]),
         ("metasrv-client", &["metasrv-proto", "metasrv-core", "metasrv-tls", "metasrv-trace"]),
-        ("datanode", &["metasrv-proto", "metasrv-core", "metasrv-client", "metasrv-trace"]),
+        (
+            "datanode",
+            &["metasrv-proto", "metasrv-core", "metasrv-client", "metasrv-trace", "metasrv-settings"],
+        ),
         ("datanode-postgres", &["metasrv-tls", "datanode"]),
         ("datanode-object", &["metasrv-proto", "metasrv-core", "datanode"]),
         (

@@ -1,8 +1,12 @@
 //! The shard layer and `datanode-postgres` on a real PostgreSQL server.
 
 mod change_log;
+mod connections;
 mod example;
 mod faults;
 mod grpc;
 mod node;
+mod process;
+mod rewinds;
+mod schema;
 mod store;

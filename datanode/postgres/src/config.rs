@@ -1,12 +1,16 @@
-//! Options, and the connection string.
+//! Options, and the settings that a connection string and the `PG*` variables yield.
 
+mod parameters;
+mod password_file;
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use datanode::shard::{Error, Result};
-use percent_encoding::percent_decode_str;
 use tokio_postgres::Config;
-use tokio_postgres::config::Host;
 
+pub(crate) use self::parameters::Parameters;
 use crate::error::describe;
 use crate::tls::TlsSettings;
 
@@ -20,18 +24,55 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(30);
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 
+/// libpq reads `tcp_user_timeout` as milliseconds, and earlier versions of this crate as seconds. Values up to this one are seconds.
+const MAX_USER_TIMEOUT_SECONDS: u64 = 300;
+
+const DEFAULT_PORT: u16 = 5432;
+
+/// The directories in which distributions, and PostgreSQL itself, put the server's socket.
+const SOCKET_DIRECTORIES: [&str; 2] = ["/var/run/postgresql", "/tmp"];
+
+/// Parameters that tokio-postgres understands as libpq does.
+const PASSED_ON: [&str; 11] = [
+    "user",
+    "dbname",
+    "options",
+    "application_name",
+    "connect_timeout",
+    "channel_binding",
+    "sslnegotiation",
+    "keepalives",
+    "keepalives_idle",
+    "keepalives_interval",
+    "keepalives_retries",
+];
+
+/// Parameters that change nothing for this client, which uses UTF-8, no GSSAPI and the one primary among the hosts.
+const IGNORED: [&str; 9] = [
+    "client_encoding",
+    "gssdelegation",
+    "gsslib",
+    "krbsrvname",
+    "load_balance_hosts",
+    "max_protocol_version",
+    "min_protocol_version",
+    "sslcompression",
+    "sslsni",
+];
+
 /// Options for [`Postgres::connect_with`](crate::Postgres::connect_with). Start from `Options::default()`.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Options {
-    /// Largest number of connections, at least 3. Two are reserved for fencing. Default: 16.
+    /// Largest number of connections, at least 3. Two are reserved for fencing. Idle ones are closed after 15 s. Default: 16.
     pub max_connections: usize,
     /// Whether each connection keeps its prepared statements. Set it to `false` behind a pooler in transaction mode. Default: `true`.
     ///
     /// If it stays `true` behind such a pooler, the store notices and stops caching. Until then, a few requests fail with
     /// `Error::Retry`.
     pub cache_statements: bool,
-    /// Accepts `fsync = off` and `full_page_writes = off`, for a server whose storage is durable without them. Default: `false`.
+    /// Accepts `fsync = off` and `full_page_writes = off`, for a server whose storage is durable without them. `trust_storage=true` in
+    /// the connection string does the same. Default: `false`.
     pub trust_storage: bool,
     /// Accepts unlogged tables in the search path. The service must not keep its state in them. Default: `false`.
     pub allow_unlogged_tables: bool,
@@ -54,87 +95,147 @@ impl Default for Options {
     }
 }
 
-/// Parses a URL or a string of `key=value` pairs. Errors never quote the string, which may hold a password.
-pub(crate) fn parse(text: &str) -> Result<(Config, TlsSettings)> {
-    let invalid = |why: String| {
-        Error::Failed(format!(
-            "{why}; a connection string looks like postgres://USER:PASSWORD@HOST:5432/DATABASE"
-        ))
-    };
-    // tokio-postgres rejects libpq's parameters for certificates, so they are taken out first.
-    let (text, mut tls) = (text.trim(), TlsSettings::default());
-    let rest = if text.starts_with("postgres://") || text.starts_with("postgresql://") {
-        // A password may contain a question mark.
-        let host_start = text.find('@').filter(|at| !text[..*at].contains('=')).unwrap_or(0);
-        let (base, query) =
-            text.split_at(text[host_start..].find('?').map_or(text.len(), |at| host_start + at));
-        let mut pairs: Vec<&str> = query.trim_start_matches('?').split('&').collect();
-        pairs.retain(|pair| match pair.split_once('=') {
-            Some((key, value)) => !tls.take(key, &percent_decode_str(value).decode_utf8_lossy()),
-            None => !pair.is_empty(),
-        });
-        format!("{base}?{}", pairs.join("&"))
-    } else {
-        let pairs = split_pairs(text).ok_or_else(|| invalid("invalid connection string".to_owned()))?;
-        let others = pairs.into_iter().filter(|(key, value)| !tls.take(key, value));
-        others
-            .map(|(key, value)| format!("{key}='{}' ", value.replace('\\', "\\\\").replace('\'', "\\'")))
-            .collect()
-    };
-    let mut config: Config = rest.parse().map_err(|error| invalid(describe(&error)))?;
-    if config.get_hosts().is_empty() && config.get_hostaddrs().is_empty() {
-        return Err(invalid("the connection string names no host".to_owned()));
-    }
-    config.ssl_mode(tls.ssl_mode()?);
-    config.connect_timeout(config.get_connect_timeout().copied().unwrap_or(CONNECT_TIMEOUT));
-    config.tcp_user_timeout(config.get_tcp_user_timeout().copied().unwrap_or(DEAD_PEER_TIMEOUT));
-    config.keepalives_idle(config.get_keepalives_idle().min(KEEPALIVE_IDLE));
-    Ok((config, tls))
+/// One entry of a connection string's list of hosts.
+#[derive(PartialEq, Debug)]
+pub(crate) struct Server {
+    /// A host name, an IP address, or the directory of a Unix socket.
+    pub host: String,
+    /// The address to use instead of resolving `host`.
+    pub address: Option<IpAddr>,
+    pub port: u16,
 }
 
-/// Splits `key=value key='quoted value'`, with libpq's backslash escapes.
-fn split_pairs(mut text: &str) -> Option<Vec<(&str, String)>> {
-    let mut pairs = Vec::new();
-    while !text.is_empty() {
-        let (key, rest) = text.split_once('=')?;
-        if !key.trim().bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_') {
-            return None;
-        }
-        let rest = rest.trim_start();
-        let (is_quoted, mut value) = (rest.starts_with('\''), String::new());
-        let mut chars = rest[usize::from(is_quoted)..].chars();
-        loop {
-            match chars.next() {
-                Some('\\') => value.push(chars.next()?),
-                Some('\'') if is_quoted => break,
-                Some(next) if is_quoted || !next.is_whitespace() => value.push(next),
-                None if is_quoted => return None,
-                _ => break,
-            }
-        }
-        pairs.push((key.trim(), value));
-        text = chars.as_str().trim_start();
+impl Server {
+    pub fn is_socket(&self) -> bool {
+        self.address.is_none() && self.host.starts_with('/')
     }
-    Some(pairs)
 }
 
-/// Names the servers of a configuration, for error messages.
-pub(crate) fn servers(config: &Config) -> String {
-    let hosts = config.get_hosts().iter().map(|host| match host {
-        Host::Tcp(name) => name.clone(),
-        Host::Unix(path) => path.display().to_string(),
-    });
-    let hosts = hosts.chain(config.get_hostaddrs().iter().map(ToString::to_string));
-    let ports = config.get_ports();
-    let port = |index: usize| ports.get(index).or(ports.first()).copied().unwrap_or(5432);
-    hosts.enumerate().map(|(index, host)| format!("{host}:{}", port(index))).collect::<Vec<_>>().join(",")
+impl std::fmt::Display for Server {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}:{}", self.host, self.port)
+    }
+}
+
+/// Everything that is needed to connect.
+pub(crate) struct Settings {
+    pub servers: Vec<Server>,
+    /// The settings that all servers share. They have no host and no password.
+    pub common: Config,
+    pub connect_timeout: Duration,
+    pub tls: TlsSettings,
+    pub trust_storage: bool,
+    password: Option<String>,
+    password_file: Option<PathBuf>,
+}
+
+impl Settings {
+    /// Parses a URL or a string of `key=value` pairs. `variable` returns an environment variable. Errors never quote the string, which
+    /// may hold a password.
+    pub fn parse(text: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Settings> {
+        let mut parameters = Parameters::parse(text, &variable).map_err(invalid)?;
+        let home = variable("HOME").map(PathBuf::from);
+        let servers = take_servers(&mut parameters)?;
+        let tls = TlsSettings::take_from(&mut parameters, home.as_deref())?;
+        let password = parameters.take("password");
+        let password_file =
+            parameters.take("passfile").map(PathBuf::from).or(home.map(|home| home.join(".pgpass")));
+        let trust_storage = parameters.take_one_of("trust_storage", &["true", "false"])? == Some("true");
+        // Every connection must reach the primary, so `any` is stricter here than in libpq.
+        parameters.take_one_of("target_session_attrs", &["any", "read-write", "primary"])?;
+        parameters.take_one_of("gssencmode", &["disable", "prefer"])?;
+        parameters.rename("keepalives_count", "keepalives_retries");
+        parameters.rename("fallback_application_name", "application_name");
+        let user_timeout = match parameters.take("tcp_user_timeout").map(|value| value.parse::<u64>()) {
+            None | Some(Ok(0)) => DEAD_PEER_TIMEOUT,
+            Some(Ok(seconds @ ..=MAX_USER_TIMEOUT_SECONDS)) => Duration::from_secs(seconds),
+            Some(Ok(milliseconds)) => Duration::from_millis(milliseconds),
+            Some(Err(_)) => return Err(invalid("invalid value for option `tcp_user_timeout`")),
+        };
+
+        let quote = |value: String| value.replace('\\', "\\\\").replace('\'', "\\'");
+        let pairs =
+            PASSED_ON.iter().filter_map(|key| Some(format!("{key}='{}' ", quote(parameters.take(key)?))));
+        let mut common: Config =
+            pairs.collect::<String>().parse().map_err(|error| invalid(describe(&error)))?;
+        IGNORED.iter().for_each(|key| drop(parameters.take(key)));
+        parameters.refuse_rest()?;
+        if common.get_user().is_none() {
+            common.user(
+                whoami::username().map_err(|error| invalid(format!("set the option `user`: {error}")))?,
+            );
+        }
+        let keepalive_idle = common.get_keepalives_idle().min(KEEPALIVE_IDLE);
+        common.tcp_user_timeout(user_timeout).keepalives_idle(keepalive_idle);
+        let connect_timeout = common.get_connect_timeout().copied().unwrap_or(CONNECT_TIMEOUT);
+        Ok(Settings { servers, common, connect_timeout, tls, trust_storage, password, password_file })
+    }
+
+    /// Returns the password for a server. The password file is read at each call, so that a rotation needs no restart.
+    pub fn password(&self, server: &Server) -> Option<String> {
+        self.password.clone().or_else(|| {
+            let text = std::fs::read(self.password_file.as_ref()?).ok()?;
+            let user = self.common.get_user()?;
+            let is_default_socket = SOCKET_DIRECTORIES.contains(&server.host.as_str());
+            let host = if is_default_socket { "localhost" } else { &server.host };
+            let wanted = [host, &server.port.to_string(), self.common.get_dbname().unwrap_or(user), user];
+            password_file::find(&String::from_utf8_lossy(&text), wanted)
+        })
+    }
+}
+
+fn invalid(why: impl std::fmt::Display) -> Error {
+    Error::Failed(format!(
+        "{why}; a connection string looks like postgres://USER:PASSWORD@HOST:5432/DATABASE"
+    ))
+}
+
+/// Combines the lists `host`, `hostaddr` and `port`.
+fn take_servers(parameters: &mut Parameters) -> Result<Vec<Server>> {
+    if parameters.is_empty() {
+        return Err(invalid("the connection string names no host, and PGHOST is not set"));
+    }
+    let [hosts, addresses, ports] =
+        ["host", "hostaddr", "port"].map(|key| parameters.take(key).unwrap_or_default());
+    let split = |list: &str| list.split(',').map(|it| it.trim().to_owned()).collect::<Vec<_>>();
+    let [hosts, addresses, ports] = [split(&hosts), split(&addresses), split(&ports)];
+    let count = hosts.len().max(addresses.len());
+    let fits = |list: &[String]| list.len() == count || list == [""];
+    if !fits(&hosts) || !fits(&addresses) || ![1, count].contains(&ports.len()) {
+        return Err(invalid(
+            "the options `host`, `hostaddr` and `port` must have the same number of entries",
+        ));
+    }
+    let server = |index: usize| {
+        let entry = |list: &[String]| list.get(index).or(list.first()).filter(|it| !it.is_empty()).cloned();
+        let address = entry(&addresses).map(|address| address.parse::<IpAddr>()).transpose();
+        let address = address.map_err(|_| invalid("invalid value for option `hostaddr`"))?;
+        let port = entry(&ports).map_or(Ok(DEFAULT_PORT), |port| port.parse());
+        let port = port.map_err(|_| invalid("invalid value for option `port`"))?;
+        let host = entry(&hosts).or(address.map(|address| address.to_string()));
+        Ok(Server { host: host.unwrap_or_else(|| default_socket_directory(port).to_owned()), address, port })
+    };
+    (0..count).map(server).collect()
+}
+
+fn default_socket_directory(port: u16) -> &'static str {
+    let has_socket = |directory: &&str| Path::new(directory).join(format!(".s.PGSQL.{port}")).exists();
+    SOCKET_DIRECTORIES.into_iter().find(has_socket).unwrap_or(SOCKET_DIRECTORIES[0])
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio_postgres::config::SslMode;
-
     use super::*;
+
+    fn parse(text: &str, variables: &[(&str, &str)]) -> Result<Settings> {
+        Settings::parse(text, |name| {
+            variables.iter().find(|(it, _)| *it == name).map(|(_, it)| (*it).to_owned())
+        })
+    }
+
+    fn servers(settings: &Settings) -> String {
+        settings.servers.iter().map(Server::to_string).collect::<Vec<_>>().join(",")
+    }
 
     #[test]
     fn both_forms_accept_the_tls_parameters_of_libpq() {
@@ -142,15 +243,68 @@ mod tests {
             "postgres://app:p?%20w'd@db:5433/bank?sslmode=verify-full&application_name=a&sslrootcert=%2Fmy%20ca.pem",
             r" host=db port = 5433 user=app password='p? w\'d' sslmode=verify-full dbname=bank sslrootcert='/my ca.pem' ",
         ] {
-            let (config, tls) = parse(text).unwrap();
-            assert_eq!(servers(&config), "db:5433");
-            assert_eq!((config.get_password(), config.get_dbname()), (Some(&b"p? w'd"[..]), Some("bank")));
+            let settings = parse(text, &[]).unwrap();
+            assert_eq!(servers(&settings), "db:5433");
             assert_eq!(
-                (config.get_ssl_mode(), tls.root_cert.as_deref()),
-                (SslMode::Require, Some("/my ca.pem"))
+                (settings.password.as_deref(), settings.common.get_dbname()),
+                (Some("p? w'd"), Some("bank"))
+            );
+            assert_eq!(
+                (settings.tls.mode, settings.tls.root_cert.as_deref()),
+                ("verify-full", Some("/my ca.pem"))
             );
         }
-        assert_eq!(parse("postgresql://db").unwrap().0.get_ssl_mode(), SslMode::Prefer);
+        assert_eq!(parse("postgresql://db", &[]).unwrap().tls.mode, "prefer");
+    }
+
+    #[test]
+    fn the_strings_that_psql_accepts_are_accepted() {
+        for (text, expected) in [
+            ("postgres://a:1,[::1],c:3/bank?target_session_attrs=primary", "a:1,::1:5432,c:3"),
+            ("host=a,b port=7 gssencmode=disable keepalives_count=3 client_encoding=auto", "a:7,b:7"),
+            (
+                "hostaddr=10.0.0.1,10.0.0.2 load_balance_hosts=random connect_timeout=0",
+                "10.0.0.1:5432,10.0.0.2:5432",
+            ),
+            ("postgres://%2Frun%2Fpg/bank?ssl=true&fallback_application_name=x", "/run/pg:5432"),
+            ("postgres:///bank?host=/run/pg&port=6&sslmode=", "/run/pg:6"),
+        ] {
+            assert_eq!(
+                parse(text, &[]).map(|settings| servers(&settings)),
+                Ok(expected.to_owned()),
+                "{text}"
+            );
+        }
+        for password in ["a=b?c#d", "a/b", "a:b&c"] {
+            let settings =
+                parse(&format!("postgres://app:{password}@db/bank?sslmode=verify-full"), &[]).unwrap();
+            assert_eq!((settings.password.as_deref(), settings.tls.mode), (Some(password), "verify-full"));
+        }
+        assert_eq!(parse("postgres://db?ssl=true", &[]).unwrap().tls.mode, "require");
+        assert!(parse("postgres://db?trust_storage=true", &[]).unwrap().trust_storage);
+    }
+
+    #[test]
+    fn variables_fill_in_what_the_string_omits() {
+        let variables = [
+            ("PGHOST", "a,b"),
+            ("PGPORT", "7"),
+            ("PGUSER", "app"),
+            ("PGPASSWORD", "p"),
+            ("PGSSLMODE", "verify-full"),
+        ];
+        let settings = parse("", &variables).unwrap();
+        assert_eq!((servers(&settings).as_str(), settings.common.get_user()), ("a:7,b:7", Some("app")));
+        assert_eq!((settings.password.as_deref(), settings.tls.mode), (Some("p"), "verify-full"));
+        let settings = parse("postgres://other@c?sslmode=disable", &variables).unwrap();
+        assert_eq!((servers(&settings).as_str(), settings.common.get_user()), ("c:7", Some("other")));
+        assert_eq!(settings.tls.mode, "disable");
+        for (variable, value) in
+            [("PGSSLCRL", "crl.pem"), ("PGSERVICE", "bank"), ("PGSSLMODE", "verify_full")]
+        {
+            let error = parse("host=db", &[(variable, value)]).err().unwrap().to_string();
+            assert!(error.contains(variable), "{error}");
+        }
     }
 
     #[test]
@@ -160,10 +314,16 @@ mod tests {
             ("mysql://app:secret@db/bank?a=b", "invalid connection string"),
             ("host=db password='secret", "invalid connection string"),
             ("postgres://app:secret@db:port/bank", "port"),
+            ("postgres://app:x@secret:secret@db/bank", "port"),
             ("postgres://app:secret@db?sslmode=yes", "sslmode"),
             ("postgres://app:secret@db?colour=red", "colour"),
+            ("postgres://app:secret@db?sslpassword=secret", "sslpassword"),
+            ("postgres://app:secret@db?gssencmode=require", "gssencmode"),
+            ("postgres://app:secret@db?target_session_attrs=standby", "target_session_attrs"),
+            ("postgres://app:secret@db?keepalives_idle=soon", "keepalives_idle"),
+            ("host=a,b,c port=1,2 password=secret", "port"),
         ] {
-            let error = parse(text).err().unwrap().to_string();
+            let error = parse(text, &[]).err().unwrap().to_string();
             assert!(error.contains(cause) && !error.contains("secret"), "{text}: {error}");
         }
     }

@@ -1,17 +1,17 @@
-//! Reads the epochs of many regions with one query, so that strict reads share it.
+//! Reads the epochs and serials of many regions with one query, so that strict reads share it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use datanode::shard::{Error, Result};
+use datanode::shard::{Error, Result, Serial};
 use datanode::{Epoch, RegionId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::error::statement_error;
 use crate::pool::Pool;
-use crate::sql::column;
+use crate::sql::{column, serial};
 use crate::statements::Statements;
 
 /// Largest number of requests in the queue, and in one query.
@@ -19,7 +19,15 @@ const MAX_REQUESTS: usize = 1_024;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Request = (RegionId, oneshot::Sender<Result<Epoch>>);
+type Request = (RegionId, oneshot::Sender<Result<Option<Owner>>>);
+
+/// The claim that owns a region.
+#[derive(Clone, Copy)]
+pub(crate) struct Owner {
+    pub epoch: Epoch,
+    pub process: u64,
+    pub serial: Serial,
+}
 
 /// The handle of a task that runs one query at a time. The task ends when this is dropped.
 pub(crate) struct EpochReader(mpsc::Sender<Request>);
@@ -32,40 +40,44 @@ impl EpochReader {
             // A batch is complete before its query is sent, so no request gets an answer that is older than itself.
             while receiver.recv_many(&mut batch, MAX_REQUESTS).await > 0 {
                 let late = || Error::Retry(format!("PostgreSQL did not respond within {QUERY_TIMEOUT:?}"));
-                let epochs = timeout(QUERY_TIMEOUT, query(&pool, &statements, &batch))
+                let owners = timeout(QUERY_TIMEOUT, query(&pool, &statements, &batch))
                     .await
                     .unwrap_or_else(|_| Err(late()));
                 for (region, reply) in batch.drain(..) {
-                    let epoch =
-                        epochs.as_ref().map(|epochs| epochs.get(&region).copied().unwrap_or_default());
-                    let _ = reply.send(epoch.map_err(Error::clone));
+                    let _ = reply.send(
+                        owners.as_ref().map(|owners| owners.get(&region).copied()).map_err(Error::clone),
+                    );
                 }
             }
         });
         EpochReader(sender)
     }
 
-    pub async fn get(&self, region: RegionId) -> Result<Epoch> {
+    /// Returns the region's owner, or `None` for an unknown region.
+    pub async fn get(&self, region: RegionId) -> Result<Option<Owner>> {
         let stopped = || Error::Retry("the runtime that connected to PostgreSQL has stopped".to_owned());
-        let (reply, epoch) = oneshot::channel();
+        let (reply, owner) = oneshot::channel();
         self.0.send((region, reply)).await.map_err(|_| stopped())?;
-        epoch.await.map_err(|_| stopped())?
+        owner.await.map_err(|_| stopped())?
     }
 }
 
-async fn query(pool: &Pool, statements: &Statements, batch: &[Request]) -> Result<HashMap<RegionId, Epoch>> {
+async fn query(pool: &Pool, statements: &Statements, batch: &[Request]) -> Result<HashMap<RegionId, Owner>> {
     let ids: Vec<String> = batch.iter().map(|(region, _)| region.0.cast_signed().to_string()).collect();
     let select = async || {
         let lease = pool.get().await?;
         let sql = statements.select_epochs(&lease, &ids.join(","));
-        Ok::<_, Error>(lease.run_raw(&sql).await)
+        lease.run_raw(&sql).await
     };
     let mut result = select().await?;
     if statements.stop_caching_if_stale(&result) {
         result = select().await?;
     }
     let rows = result.map_err(|error| statement_error(&error))?;
-    rows.iter()
-        .map(|row| Ok((RegionId(column::<i64>(row, 0)?.cast_unsigned()), Epoch(column(row, 1)?))))
-        .collect()
+    let owner = |row| {
+        let process = column::<i64>(row, 2)?.cast_unsigned();
+        let owner = Owner { epoch: Epoch(column(row, 1)?), process, serial: serial(row, 3)? };
+        Ok((RegionId(column::<i64>(row, 0)?.cast_unsigned()), owner))
+    };
+    rows.iter().map(owner).collect()
 }

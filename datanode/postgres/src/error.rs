@@ -9,6 +9,9 @@ use tokio_postgres::error::{DbError, Severity};
 /// The SQLSTATE with which the functions in `schema/1.sql` refuse a claim. The detail is the stored epoch.
 const FENCED: &str = "MS001";
 
+pub(crate) const UNREPLICATED: &str =
+    "PostgreSQL committed locally, but its wait for a synchronous standby was cancelled";
+
 /// Returns the message with its causes. tokio-postgres alone prints only "db error".
 pub(crate) fn describe(error: &tokio_postgres::Error) -> String {
     if let Some(db) = error.as_db_error() {

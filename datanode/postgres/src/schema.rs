@@ -1,57 +1,148 @@
 //! Creates and migrates the schema `metasrv`, and runs the user's schema script.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use datanode::shard::{Error, Result};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_postgres::error::SqlState;
 
 use crate::Options;
+use crate::connect::Connector;
+use crate::error::statement_error;
 use crate::pool::Pool;
-use crate::sql::column;
+use crate::sql::{bytea, column};
 
 /// The script that leads to each version, starting with version 1. Each sets `metasrv.storage.version`.
 const MIGRATIONS: [&str; 2] = [include_str!("schema/1.sql"), include_str!("schema/2.sql")];
+
+/// The same for `metasrv.additions.version`. Older nodes ignore the additions, so a database may have a higher version.
+const ADDITIONS: [&str; 1] = [include_str!("schema/additions-1.sql")];
 
 /// Serializes schema changes between nodes that start together. The number is "metasrv" in ASCII.
 const LOCK: &str = "SET LOCAL lock_timeout = '20s'; SET LOCAL client_min_messages = warning; \
                     SELECT pg_advisory_xact_lock(30792297518625398)";
 
-const HAS_SCHEMA: &str =
-    "EXISTS (SELECT FROM pg_tables WHERE schemaname = 'metasrv' AND tablename = 'storage')";
+/// Longest wait of the user's script for a lock. The writes of all nodes queue behind that wait.
+const SCRIPT_LOCK_TIMEOUT: &str = "100ms";
+
+/// Pause before the script runs again after it has not got a lock.
+const SCRIPT_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Time limit for preparing the database, including the user's script.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The first version with `gen_random_uuid`.
 const MIN_SERVER_VERSION: u32 = 130_000;
 
-/// Prepares the database, and returns its storage id.
-pub(crate) async fn prepare(pool: &Pool, user_schema: &str, options: &Options) -> Result<String> {
-    let sql = format!(
-        "SELECT current_setting('server_version_num'), current_setting('transaction_read_only'), {HAS_SCHEMA}"
-    );
+/// The inputs for preparing a database.
+pub(crate) struct Setup {
+    pub connector: Arc<Connector>,
+    /// The user's schema script.
+    pub script: String,
+    pub options: Options,
+}
+
+impl Setup {
+    /// Prepares the database, and returns its storage id.
+    pub async fn run(&self) -> Result<String> {
+        // The script may change the settings of its session, so the connection serves nothing else.
+        let (pool, deadline) = (Pool::new(&self.connector, 1)?, Instant::now() + SETUP_TIMEOUT);
+        let prepare = async {
+            let id = migrate(&pool).await?;
+            pool.run(&format!("SELECT metasrv.check_settings({})", self.options.trust_storage)).await?;
+            let ran = run_script(&pool, &self.script, deadline).await;
+            ran.map_err(|error| in_step("the service's schema script failed", error))?;
+            refuse_unlogged_tables(&pool, self.options.allow_unlogged_tables).await?;
+            Ok(id)
+        };
+        let late =
+            |_| Error::Retry(format!("PostgreSQL did not prepare the schema within {SETUP_TIMEOUT:?}"));
+        timeout(SETUP_TIMEOUT, prepare).await.map_err(late)?
+    }
+}
+
+fn has_table(name: &str) -> String {
+    format!("EXISTS (SELECT FROM pg_tables WHERE schemaname = 'metasrv' AND tablename = '{name}')")
+}
+
+/// Brings the schema `metasrv` up to date, and returns the storage id.
+async fn migrate(pool: &Pool) -> Result<String> {
+    let sql = format!("SELECT current_setting('server_version_num'), {}", has_table("storage"));
     let server = first(pool.run(&sql).await?)?;
     if column::<u32>(&server, 0)? < MIN_SERVER_VERSION {
         return Err(Error::failed("this PostgreSQL server is too old; use version 13 or newer"));
     }
-    if column::<String>(&server, 1)? == "on" {
-        return Err(Error::failed(
-            "the PostgreSQL server is read-only; connect to the primary, or add target_session_attrs=read-write",
-        ));
-    }
-    // A current schema is left alone, so the role needs no right to create objects then.
-    let version = if column::<char>(&server, 2)? == 't' { read_storage(pool).await?.1 } else { 0 };
-    for (from, script) in MIGRATIONS.iter().enumerate().skip(version) {
+    let version = if column::<char>(&server, 1)? == 't' { read_storage(pool).await?.1 } else { 0 };
+    apply(pool, "storage", &MIGRATIONS, version).await?;
+    let version = match pool.run(&format!("SELECT WHERE {}", has_table("additions"))).await?.is_empty() {
+        true => 0,
+        false => column(&first(pool.run("SELECT version FROM metasrv.additions").await?)?, 0)?,
+    };
+    apply(pool, "additions", &ADDITIONS, version).await?;
+    Ok(read_storage(pool).await?.0)
+}
+
+/// Runs the scripts above `version`, which is stored in `table`. A current schema is left alone, so the role needs no right to create
+/// objects then.
+async fn apply(pool: &Pool, table: &str, scripts: &[&str], version: usize) -> Result<()> {
+    for (from, script) in scripts.iter().enumerate().skip(version) {
         // Another node may have migrated meanwhile.
         let migrate = format!(
             "{LOCK}; DO $migrate$ DECLARE stored integer := 0; BEGIN
-                 IF {HAS_SCHEMA} THEN SELECT version INTO stored FROM metasrv.storage; END IF;
+                 IF {} THEN SELECT version INTO stored FROM metasrv.{table}; END IF;
                  IF stored = {from} THEN EXECUTE $script${script}$script$; END IF;
-             END $migrate$"
+             END $migrate$",
+            has_table(table)
         );
-        pool.run(&migrate).await.map_err(|error| in_step("cannot create the schema metasrv", error))?;
+        pool.run(&migrate)
+            .await
+            .map_err(|error| in_step("cannot create or upgrade the schema metasrv", error))?;
     }
-    let (id, _) = read_storage(pool).await?;
-    pool.run(&format!("SELECT metasrv.check_settings({})", options.trust_storage)).await?;
-    // The explicit block also ends a transaction that the script has left open. After a failure the caller drops the pool.
-    let script = format!("BEGIN; {LOCK}; {user_schema}\n; COMMIT");
-    pool.run(&script).await.map_err(|error| in_step("the service's schema script failed", error))?;
-    refuse_unlogged_tables(pool, options.allow_unlogged_tables).await?;
-    Ok(id)
+    Ok(())
+}
+
+/// Runs the user's script, unless it has run before and nothing that existed then is missing. Even a statement with `IF NOT EXISTS`
+/// may wait for a table's lock.
+async fn run_script(pool: &Pool, script: &str, deadline: Instant) -> Result<()> {
+    if script.trim().is_empty() {
+        return Ok(());
+    }
+    let hash = format!(
+        "sha256({} || convert_to(current_setting('search_path') || current_user, 'UTF8'))",
+        bytea(script.as_bytes())
+    );
+    let hash: String = column(&first(pool.run(&format!("SELECT encode({hash}, 'hex')")).await?)?, 0)?;
+    let relations = "ARRAY(SELECT format('%I.%I', nspname, relname) FROM pg_class JOIN pg_namespace namespace ON namespace.oid = relnamespace
+        WHERE nspname !~ '^(pg_|information_schema$|metasrv$)' AND NOT relispartition AND pg_has_role(relowner, 'USAGE'))";
+    let has_run = format!(
+        "SELECT FROM metasrv.scripts WHERE hash = decode('{hash}', 'hex')
+             AND NOT EXISTS (SELECT unnest(relations) EXCEPT SELECT unnest({relations}))"
+    );
+    // The explicit block also ends a transaction that the script has left open.
+    let run = format!(
+        "BEGIN; {LOCK}; SET LOCAL lock_timeout = '{SCRIPT_LOCK_TIMEOUT}'; {script}\n;
+         INSERT INTO metasrv.scripts VALUES (decode('{hash}', 'hex'), {relations})
+             ON CONFLICT (hash) DO UPDATE SET relations = excluded.relations; COMMIT"
+    );
+    while pool.run(&has_run).await?.is_empty() {
+        let lease = pool.get().await?;
+        match lease.batch(&format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {run}")).await {
+            Ok(_) => return Ok(lease.release()),
+            Err(error) if error.code() != Some(&SqlState::LOCK_NOT_AVAILABLE) => {
+                return Err(statement_error(&error));
+            }
+            Err(_) if Instant::now() + 2 * SCRIPT_RETRY_DELAY < deadline => drop(lease),
+            Err(_) => {
+                return Err(Error::Retry(
+                    "another session keeps a table locked. Find it in pg_stat_activity, and start this node when it has ended".to_owned(),
+                ));
+            }
+        }
+        tracing::info!("the schema script waits for a lock that another session holds");
+        sleep(SCRIPT_RETRY_DELAY).await;
+    }
+    Ok(())
 }
 
 async fn read_storage(pool: &Pool) -> Result<(String, usize)> {

@@ -1,6 +1,6 @@
 //! Builds and inspects SQL text.
 
-use datanode::shard::{Error, KeyRange, Result};
+use datanode::shard::{Error, KeyRange, Result, Serial};
 use tokio_postgres::SimpleQueryRow;
 
 /// Returns the condition that `column` lies in `keys`, for the query in [`Shard::load`](datanode::shard::Shard::load).
@@ -41,6 +41,11 @@ pub(crate) fn column<T: std::str::FromStr>(row: &SimpleQueryRow, index: usize) -
     value.ok_or_else(|| {
         Error::Failed(format!("the schema metasrv is damaged: column {index} of {row:?} is invalid"))
     })
+}
+
+/// Parses a result of `metasrv.signed_serial`.
+pub(crate) fn serial(row: &SimpleQueryRow, index: usize) -> Result<Serial> {
+    column::<i64>(row, index).map(|signed| Serial::new(signed.unsigned_abs(), signed < 0))
 }
 
 /// Returns whether a statement would end the transaction. Statements after it would run outside the fence.

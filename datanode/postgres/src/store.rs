@@ -1,24 +1,27 @@
 //! [`Postgres`]: fencing, and the record of ranges for recovery.
 
 mod change_log;
+mod serials;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use datanode::shard::{ChangeLog, Claim, Error, KeyRange, Result, Store};
+use datanode::shard::{ChangeLog, Claim, Error, KeyRange, KeyspaceKind, PoolStatus, Result, Serials, Store};
 use datanode::{Epoch, Recovery, RegionError, RegionId, StorageCheck, StoredRegion};
 use tokio::time::{sleep, timeout};
 use tokio_postgres::SimpleQueryRow;
 
 use self::change_log::LogLimits;
-use crate::config::{self, Options, RESERVED_CONNECTIONS};
+use crate::Tx;
+use crate::config::{Options, RESERVED_CONNECTIONS, Settings};
+use crate::connect::Connector;
 use crate::epochs::EpochReader;
 use crate::error::statement_error;
-use crate::pool::{Connector, Pool};
-use crate::sql::{bytea, column, from_hex, text};
+use crate::pool::{Lease, Pool};
+use crate::schema::Setup;
+use crate::sql::{bytea, column, from_hex, serial, text};
 use crate::statements::Statements;
-use crate::{Tx, schema};
 
 /// Time that a new owner waits for a region's lock before it terminates the holder.
 const RAISE_LOCK_WAIT: Duration = Duration::from_millis(200);
@@ -30,16 +33,13 @@ const BEGIN_LOCK_WAIT: Duration = Duration::from_secs(1);
 /// Time limit for the statement that terminates a lock's holder. It is repeated while the lock is held.
 const EVICT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time limit for preparing the database, including the user's schema script.
-const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
-
 /// A pool of connections to one database. Clones share the pool.
 #[derive(Clone)]
 pub struct Postgres(Arc<Inner>);
 
 struct Inner {
     id: String,
-    trust_storage: bool,
+    setup: Setup,
     transactions: Pool,
     /// The connection reserved for storage checks, and for raising epochs while all other connections are busy.
     reserve: Pool,
@@ -61,11 +61,14 @@ impl std::fmt::Debug for Postgres {
 impl Postgres {
     /// Connects, creates the schema `metasrv` if it is missing, and runs your `schema` script in one transaction.
     ///
-    /// `database` is a URL or a string of `key=value` pairs, as for libpq. Every node runs `schema` at every start, one node at a
-    /// time, so write `CREATE TABLE IF NOT EXISTS`. Pass an empty script if another tool manages your tables.
+    /// `database` is a URL or a string of `key=value` pairs, and the `PG*` variables supply defaults, as for libpq. Of several hosts,
+    /// the primary is used.
+    ///
+    /// `schema` runs when it is new to the database, or when a table is missing. Several nodes may run it, so write
+    /// `CREATE TABLE IF NOT EXISTS`. Pass an empty script if another tool manages your tables.
     ///
     /// # Errors
-    /// The server cannot be reached, has a setting that can lose commits, or has a newer schema; or the script failed.
+    /// No primary can be reached, it has a setting that can lose commits, or it has a newer schema; or the script failed.
     pub async fn connect(database: &str, schema: &str) -> Result<Postgres> {
         Postgres::connect_with(database, schema, Options::default()).await
     }
@@ -74,23 +77,21 @@ impl Postgres {
     ///
     /// # Errors
     /// As for [`Postgres::connect`].
-    pub async fn connect_with(database: &str, schema: &str, options: Options) -> Result<Postgres> {
+    pub async fn connect_with(database: &str, schema: &str, mut options: Options) -> Result<Postgres> {
         let size = options.max_connections;
         if !(RESERVED_CONNECTIONS + 1..=10_000).contains(&size) {
             return Err(Error::Failed(format!("max_connections must be between 3 and 10,000, not {size}")));
         }
         let log = LogLimits::new(&options, size - RESERVED_CONNECTIONS)?;
-        let (config, tls) = config::parse(database)?;
-        let connector = Connector { config, tls: tls.connector()? };
-        let monitor = Pool::new(&connector, 1)?;
-        let late =
-            |_| Error::Retry(format!("PostgreSQL did not prepare the schema within {SETUP_TIMEOUT:?}"));
-        let id =
-            timeout(SETUP_TIMEOUT, schema::prepare(&monitor, schema, &options)).await.map_err(late)??;
+        let settings = Settings::parse(database, |name| std::env::var(name).ok())?;
+        options.trust_storage |= settings.trust_storage;
         let statements = Arc::new(Statements::new(&options));
+        let connector = Arc::new(Connector::new(settings)?);
+        let setup = Setup { connector: Arc::clone(&connector), script: schema.to_owned(), options };
+        let (id, monitor) = (setup.run().await?, Pool::new(&connector, 1)?);
         Ok(Postgres(Arc::new(Inner {
             id,
-            trust_storage: options.trust_storage,
+            setup,
             transactions: Pool::new(&connector, size - RESERVED_CONNECTIONS)?,
             reserve: Pool::new(&connector, 1)?,
             epochs: EpochReader::spawn(monitor.clone(), Arc::clone(&statements)),
@@ -103,7 +104,12 @@ impl Postgres {
 
     /// Returns the arguments of `metasrv.check_storage`.
     fn storage_arguments(&self, installation: u64) -> String {
-        format!("{}, '{}', {}", text(&self.0.id), installation.cast_signed(), self.0.trust_storage)
+        format!(
+            "{}, '{}', {}",
+            text(&self.0.id),
+            installation.cast_signed(),
+            self.0.setup.options.trust_storage
+        )
     }
 
     /// Begins a transaction and locks the claim's region. If `is_logged`, also returns whether the region's log is tailed.
@@ -122,21 +128,29 @@ impl Postgres {
         is_logged: bool,
     ) -> Result<Result<(Tx, bool), tokio_postgres::Error>> {
         let lease = self.0.transactions.get().await?;
-        let sql = self.0.statements.begin(&lease, is_logged, &claim_arguments(claim));
+        let sql = self.0.statements.begin(&lease, &claim_arguments(claim), is_logged);
         let row = match self.evicting(|| claimable(claim), BEGIN_LOCK_WAIT, lease.batch(&sql)).await? {
-            Ok(mut rows) => rows.pop().ok_or_else(|| Error::failed("metasrv.fence returned no row"))?,
+            Ok(mut rows) => rows.pop().ok_or_else(|| Error::failed("metasrv.begin_write returned no row"))?,
             Err(error) => return Ok(Err(error)),
         };
         let signed_pid: i32 = column(&row, 0)?;
-        let tx = Tx::new(lease, claim.region, signed_pid.saturating_abs(), Arc::clone(&self.0.statements));
+        let mut tx = self.new_tx(lease, claim.region, signed_pid.saturating_abs());
+        tx.serial_at_begin = serial(&row, 1)?;
         Ok(Ok((tx, signed_pid < 0)))
+    }
+
+    fn new_tx(&self, lease: Lease, region: RegionId, backend_pid: i32) -> Tx {
+        Tx::new(lease, region, backend_pid, Arc::clone(&self.0.statements), self.0.monitor.clone())
+    }
+
+    /// Returns a pool in which a statement need not wait for a transaction to end.
+    fn unblocked_pool(&self) -> &Pool {
+        if self.0.transactions.has_free_connection() { &self.0.transactions } else { &self.0.reserve }
     }
 
     /// Runs a statement that takes regions from the owners that match `victims`.
     async fn take_regions(&self, sql: &str, victims: &str) -> Result<Vec<SimpleQueryRow>> {
-        let pool =
-            if self.0.transactions.has_free_connection() { &self.0.transactions } else { &self.0.reserve };
-        self.evicting(|| victims.to_owned(), RAISE_LOCK_WAIT, pool.run(sql)).await?
+        self.evicting(|| victims.to_owned(), RAISE_LOCK_WAIT, self.unblocked_pool().run(sql)).await?
     }
 
     /// Awaits `request`. Meanwhile it terminates connections that have held the lock of a row that matches `victims` for `max_hold`.
@@ -190,6 +204,12 @@ impl Postgres {
     }
 }
 
+/// Returns the number of connections for one kind of background work: the loads of owners, the loads of followers, or their queries.
+/// The three leave at least a quarter of the pool to writers.
+fn pool_share(pool_size: usize) -> usize {
+    (pool_size / 4).max(1)
+}
+
 /// Returns the arguments of `metasrv.fence`.
 fn claim_arguments(claim: Claim) -> String {
     format!("{}, {}, {}", claim.region.0.cast_signed(), claim.epoch.0, claim.process.cast_signed())
@@ -223,12 +243,19 @@ impl Store for Postgres {
     }
 
     async fn newest_epoch(&self, region: RegionId) -> Result<Epoch> {
-        self.0.epochs.get(region).await
+        Ok(self.0.epochs.get(region).await?.map_or(Epoch(0), |owner| owner.epoch))
     }
 
     async fn probe(&self, installation: u64) -> Result<()> {
-        let sql = format!("SELECT metasrv.check_storage({})", self.storage_arguments(installation));
-        self.0.monitor.run(&sql).await.map(drop)
+        let storage = self.storage_arguments(installation);
+        let sql = format!(
+            "SELECT metasrv.check_storage({storage}); SELECT WHERE to_regclass('metasrv.additions') IS NULL"
+        );
+        if self.0.monitor.run(&sql).await?.len() > 1 {
+            tracing::warn!("the database was restored from before an upgrade; creating the missing objects");
+            Box::pin(self.0.setup.run()).await?;
+        }
+        Ok(())
     }
 
     async fn record_range(&self, claim: Claim, keyspace: &str, range: &KeyRange) -> Result<()> {
@@ -255,6 +282,24 @@ impl Store for Postgres {
     fn change_log(&self) -> Option<&dyn ChangeLog<Tx>> {
         Some(self)
     }
+
+    fn serials(&self) -> Option<&dyn Serials<Tx>> {
+        Some(self)
+    }
+
+    async fn keyspace_kind(&self, keyspace: &str) -> Result<Option<KeyspaceKind>> {
+        let sql = format!("SELECT hashed FROM metasrv.keyspaces WHERE name = {}", text(keyspace));
+        let hashed = self.0.monitor.run(&sql).await?.first().map(|row| column::<char>(row, 0)).transpose()?;
+        Ok(hashed.map(|hashed| if hashed == 't' { KeyspaceKind::Hash } else { KeyspaceKind::Range }))
+    }
+
+    fn max_concurrent_loads(&self) -> Option<usize> {
+        Some(pool_share(self.0.transactions.status().max_connections))
+    }
+
+    fn pool_status(&self) -> Option<PoolStatus> {
+        Some(self.0.transactions.status())
+    }
 }
 
 #[async_trait]
@@ -263,13 +308,13 @@ impl StorageCheck for Postgres {
     /// leaves no dead row, and conflicts with no other statement of the store.
     async fn check_storage(&self) -> Result<(), RegionError> {
         // A server process that hangs in its commit outlives its connection. Its advisory lock keeps later checks from hanging too,
-        // which would use up the server's connections.
+        // which would use up the server's connections. They fail at once instead, so that process is not cancelled.
         let sql = format!(
             "SELECT metasrv.check_storage({}); SELECT 1 FROM metasrv.storage WHERE pg_try_advisory_xact_lock('{}'::bigint) FOR KEY SHARE",
             self.storage_arguments(0),
             self.0.check_lock
         );
-        match self.0.reserve.run(&sql).await?.as_slice() {
+        match self.0.reserve.get().await?.without_cancel().run(&sql).await?.as_slice() {
             [_settings, _locked] => Ok(()),
             _ => Err(RegionError::new(
                 "PostgreSQL has not finished the commit of an earlier check. Check its disk and its synchronous standbys",

@@ -75,17 +75,40 @@ impl TestServer {
     /// # Errors
     /// As for [`TestServer::start`].
     pub fn start_with(port: Option<u16>, settings: &str) -> io::Result<TestServer> {
+        let arguments =
+            ["-D", "data", "-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C", "--no-sync"];
+        TestServer::create("initdb", &arguments, port, settings)
+    }
+
+    /// Starts a standby from a base backup, on `127.0.0.1:port`. It replicates over a connection to `source`, which is the
+    /// [URL](TestServer::url) of its primary or of a proxy in front of it. `SELECT pg_promote()` makes it a primary.
+    ///
+    /// # Errors
+    /// As for [`TestServer::start`].
+    pub fn start_standby(port: u16, source: &str) -> io::Result<TestServer> {
+        let arguments =
+            ["-D", "data", "-d", source, "--checkpoint=fast", "--no-sync", "--write-recovery-conf"];
+        TestServer::create("pg_basebackup", &arguments, Some(port), "")
+    }
+
+    /// Runs the program that creates the directory `data`, and starts a server on it.
+    fn create(
+        program: &str,
+        arguments: &[&str],
+        port: Option<u16>,
+        settings: &str,
+    ) -> io::Result<TestServer> {
         let directory = tempfile::Builder::new().prefix("postgres-").tempdir()?;
         if rustix::process::geteuid().is_root() {
             std::os::unix::fs::chown(directory.path(), Some(NOBODY), Some(NOBODY))?;
         }
         let mut server = TestServer { supervisor: None, programs: find_programs()?, port, directory };
-        let arguments =
-            ["-D", "data", "-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C", "--no-sync"];
-        let output = server.command(server.programs.join("initdb")).args(arguments).output()?;
+        // A directory on the PATH may have links to only some of the programs.
+        let program_path = fs::canonicalize(server.programs.join("initdb"))?.with_file_name(program);
+        let output = server.command(program_path).args(arguments).output()?;
         if !output.status.success() {
             return Err(io::Error::other(format!(
-                "initdb failed: {}",
+                "{program} failed: {}",
                 String::from_utf8_lossy(&output.stderr)
             )));
         }

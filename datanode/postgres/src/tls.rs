@@ -1,103 +1,140 @@
 //! TLS with the meaning that libpq gives to `sslmode`, `sslrootcert`, `sslcert` and `sslkey`.
 
+mod verifier;
+
 use std::fmt::Display;
-use std::sync::Arc;
+use std::path::Path;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, LazyLock};
 
 use datanode::shard::{Error, Result};
 use metasrv_tls::{TlsError, pem};
 use tokio_postgres::config::SslMode;
 use tokio_postgres_rustls::MakeRustlsConnect;
-use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use tokio_rustls::rustls::crypto::{self, WebPkiSupportedAlgorithms};
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio_rustls::rustls::server::ParsedCertificate;
-use tokio_rustls::rustls::{self, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use tokio_rustls::rustls::crypto::{self, CryptoProvider};
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
+use tokio_rustls::rustls::version::{TLS12, TLS13};
+use tokio_rustls::rustls::{self, ClientConfig, RootCertStore, SupportedProtocolVersion};
+
+use self::verifier::{Trust, Verifier};
+use crate::config::Parameters;
 
 /// The value of `sslrootcert` that selects the system's authorities.
 const SYSTEM: &str = "system";
 
+static SYSTEM_ROOTS: LazyLock<Vec<CertificateDer<'static>>> =
+    LazyLock::new(|| rustls_native_certs::load_native_certs().certs);
+
 /// The TLS parameters of a connection string.
-#[derive(Default)]
 pub(crate) struct TlsSettings {
-    mode: Option<String>,
+    pub mode: &'static str,
     pub root_cert: Option<String>,
-    cert: Option<String>,
-    key: Option<String>,
+    /// The client's certificate and its key.
+    client: Option<(String, String)>,
+    versions: Vec<&'static SupportedProtocolVersion>,
 }
 
 impl TlsSettings {
-    /// Stores a parameter if it is one of TLS, and returns whether it is.
-    pub fn take(&mut self, name: &str, value: &str) -> bool {
-        let field = match name {
-            "sslmode" => &mut self.mode,
-            "sslrootcert" => &mut self.root_cert,
-            "sslcert" => &mut self.cert,
-            "sslkey" => &mut self.key,
-            _ => return false,
+    /// Takes the parameters of TLS. As in libpq, files in `.postgresql` below `home` are the defaults.
+    pub fn take_from(parameters: &mut Parameters, home: Option<&Path>) -> Result<TlsSettings> {
+        let default_file = |name: &str| {
+            let path = home.map(|home| home.join(".postgresql").join(name));
+            path.filter(|path| path.exists()).map(|path| path.display().to_string())
         };
-        *field = Some(value.to_owned());
-        true
+        let mut root_cert = parameters.take("sslrootcert");
+        let is_required = parameters.take_one_of("requiressl", &["0", "1"])? == Some("1");
+        let modes = ["disable", "allow", "prefer", "require", "verify-ca", "verify-full"];
+        let mode = parameters.take_one_of("sslmode", &modes)?.unwrap_or(match root_cert.as_deref() {
+            Some(SYSTEM) => "verify-full",
+            _ if is_required => "require",
+            _ => "prefer",
+        });
+        if !["disable", "allow", "prefer"].contains(&mode) {
+            root_cert = root_cert.or_else(|| default_file("root.crt"));
+        }
+        if mode == "verify-ca" && root_cert.is_none() {
+            return Err(Error::failed("sslmode=verify-ca needs sslrootcert=FILE"));
+        }
+        let client = match (parameters.take("sslcert"), parameters.take("sslkey")) {
+            (None, None) => default_file("postgresql.crt").zip(default_file("postgresql.key")),
+            (cert, key) => {
+                let files = cert
+                    .or_else(|| default_file("postgresql.crt"))
+                    .zip(key.or_else(|| default_file("postgresql.key")));
+                Some(files.ok_or_else(|| Error::failed("set both sslcert and sslkey, or neither"))?)
+            }
+        };
+        let sends_certificate =
+            parameters.take_one_of("sslcertmode", &["allow", "disable"])? != Some("disable");
+        let min = parameters
+            .take_one_of("ssl_min_protocol_version", &["TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3"])?;
+        let max = parameters.take_one_of("ssl_max_protocol_version", &["TLSv1.2", "TLSv1.3"])?;
+        let versions =
+            [(max != Some("TLSv1.2")).then_some(&TLS13), (min != Some("TLSv1.3")).then_some(&TLS12)];
+        let versions: Vec<_> = versions.into_iter().flatten().collect();
+        if versions.is_empty() {
+            return Err(Error::failed("ssl_min_protocol_version is above ssl_max_protocol_version"));
+        }
+        Ok(TlsSettings { mode, root_cert, client: client.filter(|_| sends_certificate), versions })
     }
 
-    fn mode(&self) -> &str {
-        let default = if self.root_cert.as_deref() == Some(SYSTEM) { "verify-full" } else { "prefer" };
-        self.mode.as_deref().unwrap_or(default)
-    }
-
-    pub fn ssl_mode(&self) -> Result<SslMode> {
-        match self.mode() {
-            "disable" => Ok(SslMode::Disable),
-            "allow" | "prefer" => Ok(SslMode::Prefer),
-            "require" | "verify-ca" | "verify-full" => Ok(SslMode::Require),
-            other => Err(Error::Failed(format!(
-                "sslmode must be disable, prefer, require, verify-ca or verify-full, not {other:?}"
-            ))),
+    pub fn ssl_mode(&self) -> SslMode {
+        match self.mode {
+            "disable" => SslMode::Disable,
+            "allow" | "prefer" => SslMode::Prefer,
+            _ => SslMode::Require,
         }
     }
 
-    /// Reads the certificate files.
-    pub fn connector(&self) -> Result<MakeRustlsConnect> {
+    /// Reads the certificate files. The connector sets `is_used` when a server presents its certificate.
+    pub fn connector(&self, is_used: Arc<AtomicBool>) -> Result<MakeRustlsConnect> {
         let provider = Arc::new(crypto::ring::default_provider());
-        let verifier = Verifier {
-            roots: self.roots()?,
-            // Anyone can get a certificate from a public authority, so only its name proves anything.
-            checks_name: self.mode() == "verify-full" || self.root_cert.as_deref() == Some(SYSTEM),
-            algorithms: provider.signature_verification_algorithms,
-        };
-        let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+        let is_enabled = self.mode != "disable";
+        let trust = if is_enabled { self.trust()? } else { None };
+        let verifier = Verifier { trust, algorithms: provider.signature_verification_algorithms, is_used };
+        let builder =
+            ClientConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&self.versions);
         let builder =
             builder.map_err(Error::failed)?.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
-        let mut config = match (&self.cert, &self.key) {
-            (None, None) => builder.with_no_client_auth(),
-            (Some(cert), Some(key)) => {
-                let private = pem::key(key.as_ref()).map_err(|error| unreadable("sslkey", &error))?;
-                let config = builder.with_client_auth_cert(certificates("sslcert", cert)?, private);
-                config.map_err(|error| unusable("sslkey", key, error))?
+        let mut config = match self.client.as_ref().filter(|_| is_enabled) {
+            Some((cert, key)) => {
+                builder.with_client_cert_resolver(Arc::new(client_certificate(cert, key, &provider)?))
             }
-            _ => return Err(Error::failed("set both sslcert and sslkey, or neither")),
+            None => builder.with_no_client_auth(),
         };
         config.alpn_protocols = vec![b"postgresql".to_vec()];
         Ok(MakeRustlsConnect::new(config))
     }
 
     /// Returns the trusted authorities, or `None` if the server is not authenticated.
-    fn roots(&self) -> Result<Option<RootCertStore>> {
-        let (source, found) = match (self.root_cert.as_deref(), self.mode()) {
-            (Some(SYSTEM), _) | (None, "verify-full") => {
-                (SYSTEM, rustls_native_certs::load_native_certs().certs)
-            }
+    fn trust(&self) -> Result<Option<Trust>> {
+        let (source, found) = match (self.root_cert.as_deref(), self.mode) {
+            (Some(SYSTEM), _) | (None, "verify-full") => (SYSTEM, SYSTEM_ROOTS.clone()),
             (Some(path), _) => (path, certificates("sslrootcert", path)?),
-            (None, "verify-ca") => return Err(Error::failed("sslmode=verify-ca needs sslrootcert=FILE")),
             (None, _) => return Ok(None),
         };
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(found);
+        roots.add_parsable_certificates(found.iter().cloned());
         if roots.is_empty() {
-            Err(unusable("sslrootcert", source, "the file contains no valid certificate"))
-        } else {
-            Ok(Some(roots))
+            return Err(unusable("sslrootcert", source, "the file contains no valid certificate"));
         }
+        // Anyone can get a certificate from a public authority, so only its name proves anything.
+        let is_public = source == SYSTEM;
+        let private_roots = if is_public { Vec::new() } else { found };
+        Ok(Some(Trust { roots, private_roots, checks_name: is_public || self.mode == "verify-full" }))
+    }
+}
+
+fn client_certificate(cert: &str, key: &str, provider: &CryptoProvider) -> Result<SingleCertAndKey> {
+    let private = pem::key(key.as_ref()).map_err(|error| unreadable("sslkey", &error))?;
+    let signer =
+        provider.key_provider.load_private_key(private).map_err(|error| unusable("sslkey", key, error))?;
+    let certified = CertifiedKey::new(certificates("sslcert", cert)?, signer);
+    match certified.keys_match() {
+        Err(error @ rustls::Error::InconsistentKeys(_)) => Err(unusable("sslkey", key, error)),
+        // rustls cannot parse a certificate of X.509 version 1, which the server may still accept.
+        _ => Ok(certified.into()),
     }
 }
 
@@ -112,59 +149,4 @@ fn unreadable(parameter: &str, error: &TlsError) -> Error {
 
 fn unusable(parameter: &str, path: &str, why: impl Display) -> Error {
     Error::Failed(format!("cannot use {parameter}={path}: {why}"))
-}
-
-#[derive(Debug)]
-struct Verifier {
-    roots: Option<RootCertStore>,
-    checks_name: bool,
-    algorithms: WebPkiSupportedAlgorithms,
-}
-
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
-        &self,
-        certificate: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        _ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        if let Some(roots) = &self.roots {
-            let parsed = ParsedCertificate::try_from(certificate)?;
-            verify_server_cert_signed_by_trust_anchor(
-                &parsed,
-                roots,
-                intermediates,
-                now,
-                self.algorithms.all,
-            )?;
-            if self.checks_name {
-                verify_server_name(&parsed, name)?;
-            }
-        }
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        crypto::verify_tls12_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        crypto::verify_tls13_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
 }

@@ -2,21 +2,27 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use datanode::RegionId;
-use datanode::shard::{Error, Result, wait_for_io};
+use datanode::shard::{Error, Result, Serial, wait_for_io};
 use futures_util::TryStreamExt as _;
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{sleep, timeout};
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Row, RowStream};
 
-use crate::error::{commit_error, is_stale_statement, statement_error};
-use crate::pool::Lease;
+use crate::error::{UNREPLICATED, commit_error, is_stale_statement, statement_error};
+use crate::pool::{Lease, Pool};
 use crate::sql::ends_transaction;
 use crate::statements::Statements;
 
 /// Number of prepared statements at which a connection's cache is emptied.
 const MAX_CACHED_STATEMENTS: usize = 256;
+
+/// Interval at which a statement without a response is looked up on the server.
+const SILENCE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 type Params<'a> = &'a [&'a (dyn ToSql + Sync)];
 
@@ -36,27 +42,30 @@ pub struct Tx {
     lease: Lease,
     region: RegionId,
     statements: Arc<Statements>,
-    /// The arguments of the `metasrv.append` that is sent with the commit.
-    append: Option<String>,
+    monitor: Pool,
+    backend_pid: i32,
+    pub(crate) serial_at_begin: Serial,
+    /// The serial that the commit sets.
+    pub(crate) new_serial: Option<u64>,
+    /// The change and the log's limits, if the commit calls `metasrv.append`.
+    pub(crate) append: Option<String>,
     /// Counts a snapshot against the followers' share of the pool.
-    _permit: Option<OwnedSemaphorePermit>,
+    pub(crate) permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Tx {
-    pub(crate) fn new(lease: Lease, region: RegionId, backend_pid: i32, statements: Arc<Statements>) -> Tx {
+    pub(crate) fn new(
+        lease: Lease,
+        region: RegionId,
+        backend_pid: i32,
+        statements: Arc<Statements>,
+        monitor: Pool,
+    ) -> Tx {
         if lease.cache().backend_pid.replace(backend_pid).is_some_and(|previous| previous != backend_pid) {
             statements.stop_caching();
         }
-        Tx { lease, region, statements, append: None, _permit: None }
-    }
-
-    pub(crate) fn with_permit(self, permit: OwnedSemaphorePermit) -> Tx {
-        Tx { _permit: Some(permit), ..self }
-    }
-
-    /// Makes the commit call `metasrv.append` with the region and these further arguments.
-    pub(crate) fn append_on_commit(&mut self, arguments: &str) {
-        self.append = Some(format!("{}, {arguments}", self.region.0.cast_signed()));
+        let (serial_at_begin, new_serial, append, permit) = (Serial::NONE, None, None, None);
+        Tx { lease, region, statements, monitor, backend_pid, serial_at_begin, new_serial, append, permit }
     }
 
     /// Runs a statement, and returns the number of rows that it affected.
@@ -109,14 +118,21 @@ impl Tx {
                 "only the shard layer may end the transaction. Remove this statement: {sql}"
             )));
         }
+        let has_progress = AtomicBool::new(false);
         let run = async {
             let mut rows = pin!(self.send(sql, params).await?);
             while let Some(row) = rows.try_next().await? {
+                has_progress.store(true, Ordering::Relaxed);
                 visit(row);
             }
             Ok(rows.rows_affected().unwrap_or(0))
         };
-        wait_for_io(run).await.map_err(|error: tokio_postgres::Error| {
+        let ran = tokio::select! {
+            biased;
+            ran = wait_for_io(run) => ran,
+            error = self.silence(&has_progress) => return Err(error),
+        };
+        ran.map_err(|error: tokio_postgres::Error| {
             match error.as_db_error().filter(|db| is_stale_statement(db)).map(|db| db.code().code()) {
                 Some("0A000") => self.lease.cache().statements.clear(),
                 Some(_) => self.statements.stop_caching(),
@@ -124,6 +140,28 @@ impl Tx {
             }
             statement_error(&error)
         })
+    }
+
+    /// Resolves if no row arrives while the server's process is gone, or waits for this client. A load may run for minutes, so a time
+    /// limit would not tell a silent connection from a slow query.
+    async fn silence(&self, has_progress: &AtomicBool) -> Error {
+        // A response may be on its way during one check.
+        let mut suspicions = 0;
+        while suspicions < 2 {
+            sleep(SILENCE_CHECK_INTERVAL).await;
+            let is_suspect =
+                !has_progress.swap(false, Ordering::Relaxed) && Box::pin(self.is_server_idle()).await;
+            suspicions = if is_suspect && !has_progress.load(Ordering::Relaxed) { suspicions + 1 } else { 0 };
+        }
+        Error::Retry("PostgreSQL: the connection has gone silent".to_owned())
+    }
+
+    async fn is_server_idle(&self) -> bool {
+        let sql = format!(
+            "SELECT FROM pg_stat_activity WHERE pid = {} AND wait_event_type IS DISTINCT FROM 'Client'",
+            self.backend_pid
+        );
+        matches!(timeout(SILENCE_CHECK_INTERVAL, self.monitor.run(&sql)).await, Ok(Ok(busy)) if busy.is_empty())
     }
 
     async fn send(&self, sql: &str, params: Params<'_>) -> Result<RowStream, tokio_postgres::Error> {
@@ -155,9 +193,11 @@ impl Tx {
     }
 
     pub(crate) async fn commit(self) -> Result<()> {
-        let sql = self.statements.commit(self.append.as_deref());
+        let sql =
+            self.statements.commit(self.region.0.cast_signed(), self.new_serial, self.append.as_deref());
         self.lease.batch(&sql).await.map_err(|error| commit_error(&error))?;
+        let is_unreplicated = self.lease.take_unreplicated_commit();
         self.lease.release();
-        Ok(())
+        if is_unreplicated { Err(Error::Unknown(UNREPLICATED.to_owned())) } else { Ok(()) }
     }
 }

@@ -2,6 +2,7 @@
 //! regions.
 
 mod change_log;
+mod serials;
 
 use std::collections::HashMap;
 use std::marker::PhantomData;
@@ -46,8 +47,8 @@ pub trait TestedStore: Store {
 /// connections to one scratch store. The test holds requests between the store's calls, so the store needs no
 /// [`Pauses`].
 ///
-/// If the store has a [`ChangeLog`](crate::shard::ChangeLog), the test checks it through two of those
-/// connections, and reports a violation under [`Case::NextOpen`](super::Case::NextOpen).
+/// If the store has a [`ChangeLog`](crate::shard::ChangeLog) or [`Serials`](crate::shard::Serials), the test checks
+/// them through two of those connections, and reports a violation under [`Case::NextOpen`](super::Case::NextOpen).
 ///
 /// # Errors
 /// The first [`Violation`].
@@ -76,6 +77,9 @@ pub async fn test_store_with<St: TestedStore, F: Future<Output = St>>(
     let stores = std::mem::take(&mut *connected.lock().unwrap_or_else(PoisonError::into_inner));
     if let [first, second, ..] = stores.as_slice() {
         change_log::test(&first.store, &second.store, options).await?;
+        if let Some(serials) = first.store.serials() {
+            change_log::report(serials::test(&first.store, serials), "Serials", options).await?;
+        }
     }
     Ok(report)
 }
@@ -198,7 +202,7 @@ impl<St: TestedStore> TestedServer for Adapter<St> {
         let opened = self.opened.lock().unwrap_or_else(PoisonError::into_inner).get(&region).cloned();
         let (epoch, range) =
             opened.ok_or_else(|| Failure::Unknown(format!("region {region} is not open")))?;
-        let loaded = self.server.load(self.server.claim(INSTALLATION, region, epoch), &range).await;
+        let loaded = self.server.load(self.server.claim(INSTALLATION, region, epoch), &range, 0).await;
         loaded.map(|pairs| pairs.0).map_err(failure)
     }
 

@@ -126,6 +126,8 @@ impl DatanodeSession {
             info: handshake.then(|| Box::new(self.shared.info.clone())),
             directory_lock: self.shared.directory_lock.clone().filter(|_| handshake).map(Box::new),
             given_up_regions: self.shared.keeper.given_up(),
+            // A handshake may go to a replica that does not lead.
+            rewound_region_ids: if handshake { Vec::new() } else { self.shared.keeper.health.take_rewound() },
             write_health: self.shared.keeper.health.report(self.shared.has_storage_check).map(Box::new),
             storage: self.shared.storage.clone().filter(|_| handshake).map(Box::new),
             follower_set: self.follower_set(kind).map(Box::new),

@@ -27,7 +27,7 @@ use crate::lease::open_regions::{OpenRegions, record_units};
 use crate::lease::read_guard::ReadGuard;
 use crate::lease::region_lease::{EVERY_EPOCH, GrantEffect, LeaseInit, RegionLeaseHandle};
 use crate::lease::region_report::{BRIEF_REPORT_THRESHOLD, RegionReporter, ReportBody};
-use crate::lease::write_guard::{InFlightWrites, NotWritable, WriteGuard};
+use crate::lease::write_guard::{InFlightWrites, NotWritable, WriteGuard, WriteTicket};
 use crate::lease::write_health::{HealthTracker, WriteHealth};
 use crate::lease::write_progress::ActiveRegions;
 use crate::region_server::{OpenOptions, RegionRole, RegionServer, RegionServerEvent};
@@ -323,6 +323,12 @@ impl RegionAliveKeeper {
     /// Requests an immediate heartbeat, without batching further changes.
     pub(crate) fn report_now(&self) {
         self.urgent.notify_one();
+    }
+
+    /// Counts as a write of the region that makes no progress, until the ticket is dropped. Unlike a write guard,
+    /// the ticket delays no migration.
+    pub(crate) fn stall_writes(&self, region: RegionId) -> WriteTicket {
+        WriteTicket::begin(&Arc::new(InFlightWrites::new(region, Arc::clone(&self.active_regions))))
     }
 
     /// Waits until an immediate heartbeat is requested. Returns `true` if that heartbeat covers all changes

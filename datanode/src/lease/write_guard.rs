@@ -137,13 +137,13 @@ impl InFlightWrites {
 }
 
 /// Counts as one in-flight write until it is dropped.
-struct WriteTicket {
+pub(crate) struct WriteTicket {
     writes: Arc<InFlightWrites>,
     is_clone: bool,
 }
 
 impl WriteTicket {
-    fn begin(writes: &Arc<InFlightWrites>) -> WriteTicket {
+    pub(super) fn begin(writes: &Arc<InFlightWrites>) -> WriteTicket {
         writes.guards.fetch_add(1, Ordering::SeqCst);
         if !writes.is_active.load(Ordering::SeqCst) && !writes.is_active.swap(true, Ordering::SeqCst) {
             writes.active.add(writes);

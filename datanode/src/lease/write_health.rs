@@ -2,6 +2,7 @@
 //!
 //! `heartbeat/storage_checks.rs` runs the checks. All times are Tokio's, so tests can use virtual time.
 
+use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -20,6 +21,9 @@ const ALERT_TIME: Duration = Duration::from_secs(5);
 
 /// Maximum number of stuck regions that a heartbeat lists.
 const MAX_LISTED_REGIONS: usize = 64;
+
+/// Maximum number of rewound regions that wait for a heartbeat. Further ones are only logged.
+const MAX_REWOUND_REGIONS: usize = 1_000;
 
 /// Maximum length of a check's error, in bytes.
 const MAX_ERROR_BYTES: usize = 512;
@@ -65,6 +69,8 @@ struct State {
     wanted_at: Option<Instant>,
     /// Time of the request for checks that no check has followed yet.
     unanswered_request: Option<Instant>,
+    /// The rewound regions that no heartbeat has listed yet.
+    rewound: BTreeSet<RegionId>,
 }
 
 /// Consecutive checks with the same result.
@@ -138,6 +144,19 @@ impl HealthTracker {
     pub(crate) fn note_region_failure(&self) {
         self.state().region_failed_at = Some(Instant::now());
         self.alerted.notify_one();
+    }
+
+    /// Notes that a region is reloaded because its storage has lost commits.
+    pub(crate) fn note_rewind(&self, region: RegionId) {
+        let rewound = &mut self.state().rewound;
+        if rewound.len() < MAX_REWOUND_REGIONS {
+            rewound.insert(region);
+        }
+    }
+
+    /// Returns the ids of the regions that were rewound since the last call.
+    pub(crate) fn take_rewound(&self) -> Vec<u64> {
+        std::mem::take(&mut self.state().rewound).into_iter().map(|region| region.0).collect()
     }
 
     /// Notes a response with `storage_checks_wanted`.

@@ -80,6 +80,7 @@ impl ProgressSampler {
             true
         });
         progress.stuck.sort_unstable();
+        progress.stuck.dedup_by_key(|(region, _)| *region);
         progress
     }
 }

@@ -16,6 +16,8 @@ use super::{Claim, KeyRange, Result};
 /// - **A log records changes only while it is tailed,** so that regions without followers pay nothing.
 /// - **A break** moves the end of the log to a new position without adding an entry. Readers notice that the
 ///   positions do not connect, and load again. The store must break the log wherever it may lack a change.
+/// - **Snapshots and entries are durable.** Followers serve them, so a store returns none that a failover of the
+///   store could take back while it keeps all acknowledged commits.
 #[async_trait]
 pub trait ChangeLog<Tx>: Send + Sync {
     /// Does the work of [`Store::raise`](super::Store::raise). If the replaced owner had a log of the same
@@ -122,6 +124,9 @@ pub struct LogHead {
     /// If the owner has inherited the log: the previous owner's epoch, and the end of the log at that time.
     /// The previous owner continues from there as a follower.
     pub inherited: Option<(Epoch, LogPosition)>,
+    /// The number of the previous owner's last [`Serial`](super::Serial). 0 if that owner had none, or a stale
+    /// one. The previous owner keeps its state only if the state has this serial.
+    pub inherited_serial: u64,
 }
 
 impl LogHead {
@@ -131,7 +136,7 @@ impl LogHead {
         end: Option<LogPosition>,
         inherited: Option<(Epoch, LogPosition)>,
     ) -> LogHead {
-        LogHead { range, end, inherited }
+        LogHead { range, end, inherited, inherited_serial: 0 }
     }
 }
 

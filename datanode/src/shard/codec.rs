@@ -60,7 +60,7 @@ impl<C: serde::Serialize + serde::de::DeserializeOwned> Codec<C> {
     /// `serde`.
     ///
     /// MessagePack cannot distinguish `Some(None)` or `Some(())` from `None`, so a change that contains one
-    /// is not encoded. Use an enum instead.
+    /// is not encoded. Use an enum instead. A change with a field that this version lacks is not decoded.
     pub const SERDE: Codec<C> = Codec::new(message_pack::encode, message_pack::decode);
 }
 

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::blocking::free_state;
 use super::error::within;
+use super::region::Region;
 use super::server::load_state;
 use super::{ChangeLog, Error, KeyRange, LogEntry, LogPosition, Result, Shard, Store};
 
@@ -25,7 +26,7 @@ const TAIL_TIME: Duration = Duration::from_secs(60);
 const RENEW_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Time limit of a call to the log.
-pub(super) const LOG_TIMEOUT: Duration = Duration::from_secs(5);
+const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) type Log<'a, S> = dyn ChangeLog<<<S as Shard>::Store as Store>::Tx> + 'a;
 
@@ -33,8 +34,8 @@ pub(super) type Log<'a, S> = dyn ChangeLog<<<S as Shard>::Store as Store>::Tx> +
 #[derive(Clone, Copy)]
 enum Cursor {
     At(LogPosition),
-    /// All writes up to the end of this epoch, under which this node owned the region.
-    EndOf(Epoch),
+    /// All writes up to the end of this epoch, under which this node owned the region. The last had this serial.
+    EndOf(Epoch, u64),
 }
 
 struct Loaded<S> {
@@ -85,10 +86,11 @@ impl<S: Shard> RegionCopy<S> {
         RegionCopy { region, loaded: RwLock::new(None), load: Mutex::new(None), renewed_at: Mutex::new(None) }
     }
 
-    /// Creates the copy of a former owner. `state` must have all writes of `epoch`, and no write may follow.
-    pub fn from_owner(region: RegionId, epoch: Epoch, range: KeyRange, state: S) -> RegionCopy<S> {
-        let loaded = Loaded { state, range, cursor: Cursor::EndOf(epoch), confirmed: None };
-        let copy = RegionCopy::empty(region);
+    /// Creates the copy of a former owner. `state` must have all writes of its epoch, and no write may follow.
+    pub fn from_owner(owned: &Region<S>, state: S) -> RegionCopy<S> {
+        let cursor = Cursor::EndOf(owned.claim.epoch, owned.serial());
+        let loaded = Loaded { state, range: owned.range.clone(), cursor, confirmed: None };
+        let copy = RegionCopy::empty(owned.claim.region);
         *copy.write() = Some(loaded);
         copy
     }
@@ -186,8 +188,15 @@ impl<S: Shard> RegionCopy<S> {
             let Some(end) = head.end else { return Ok(self.gap("the log is not tailed")) };
             let position = match (cursor, head.inherited) {
                 (Cursor::At(position), _) => position,
-                (Cursor::EndOf(owned), Some((previous, position))) if owned == previous => position,
-                (Cursor::EndOf(_), _) => return Ok(self.gap("the region had another owner in between")),
+                (Cursor::EndOf(owned, serial), Some((previous, position))) if owned == previous => {
+                    if serial != head.inherited_serial {
+                        return Ok(
+                            self.gap("the store was rewound or repaired while this node owned the region")
+                        );
+                    }
+                    position
+                }
+                (Cursor::EndOf(..), _) => return Ok(self.gap("the region had another owner in between")),
             };
             if after.is_some() && page.entries.is_empty() && position != end {
                 return Ok(self.gap(MISSING_CHANGES));

@@ -20,6 +20,10 @@ pub(super) const OUTCOME: &str = "metasrv-outcome";
 pub(super) const RETRY: &str = "retry";
 pub(super) const UNKNOWN: &str = "unknown";
 
+/// The beginning of the message of an [`Error::Retry`] that refuses a write under overload. A new variant would
+/// not reach programs that match `Retry`.
+const OVERLOADED: &str = "overloaded: ";
+
 /// The result of a call in the shard layer.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -27,7 +31,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 ///
 /// | error | gRPC | HTTP | forwarding |
 /// | --- | --- | --- | --- |
-/// | `Retry`, `Fenced` | `FAILED_PRECONDITION` | 503 | sends the request again |
+/// | `Retry`, `Fenced` | `FAILED_PRECONDITION` | 503 | sends the request again, unless [overloaded](Error::is_overloaded) |
 /// | `Rejected` | `ABORTED` | 422 | returns the error |
 /// | `Failed` | `ABORTED` | 500 | returns the error |
 /// | `Unknown` | `UNAVAILABLE` | 504 | repeats only idempotent requests |
@@ -63,6 +67,23 @@ impl Error {
     /// Returns [`Error::Failed`] with this message.
     pub fn failed(cause: impl Display) -> Error {
         Error::Failed(cause.to_string())
+    }
+
+    /// Returns whether this is an [`Error::Retry`] because too many writes wait for the region. Pause before
+    /// you send the write again.
+    pub fn is_overloaded(&self) -> bool {
+        matches!(self, Error::Retry(why) if why.starts_with(OVERLOADED))
+    }
+
+    pub(super) fn overloaded(why: &str) -> Error {
+        Error::Retry(format!("{OVERLOADED}{why}"))
+    }
+
+    /// Returns the error that a status with an [`OUTCOME`] mark stands for.
+    pub(super) fn from_marked(status: &Status) -> Option<Error> {
+        let message = || status.message().to_owned();
+        let retry = has_outcome(status, RETRY).then(|| Error::Retry(message()));
+        retry.or_else(|| has_outcome(status, UNKNOWN).then(|| Error::Unknown(message())))
     }
 
     /// Returns the value of the [`OUTCOME`] mark, or `None` if the error is final.

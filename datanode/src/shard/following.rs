@@ -8,11 +8,12 @@ use async_trait::async_trait;
 use metasrv_core::id::{Epoch, RegionId};
 use tokio::time::{sleep, timeout};
 
-use super::copy::{LOG_TIMEOUT, Log, Progress, RegionCopy};
+use super::copy::{Log, Progress, RegionCopy};
 use super::error::within;
+use super::metrics::ReloadCause;
 use super::server::Server;
 use super::{Claim, Error, KeyRange, Result, Shard, Store as _};
-use crate::{FollowOutcome, Following, RegionError};
+use crate::{FollowOutcome, Following, OpenAs, RegionError};
 
 /// Time for which opening a candidate waits for its load. metasrv undoes a migration after two minutes, so a
 /// slower load continues in the background, and the promotion waits for it.
@@ -86,8 +87,7 @@ impl<S: Shard> Server<S> {
         // A commit in progress holds the lock until its change is applied.
         let Ok(_turn) = timeout(self.options.commit_timeout, region.write_lock.lock()).await else { return };
         if let Some(state) = region.take_state() {
-            self.copies
-                .insert(id, RegionCopy::from_owner(id, region.claim.epoch, region.range.clone(), state));
+            self.copies.insert(id, RegionCopy::from_owner(&region, state));
         }
     }
 
@@ -121,7 +121,13 @@ impl<S: Shard> Server<S> {
     }
 
     /// Returns the state of a region that `claim` has just acquired, if the copy and the log yield all of it.
-    pub(super) async fn promote(&self, copy: &RegionCopy<S>, claim: Claim, range: &KeyRange) -> Option<S> {
+    pub(super) async fn promote(
+        &self,
+        copy: &RegionCopy<S>,
+        claim: Claim,
+        range: &KeyRange,
+        serial: u64,
+    ) -> Option<S> {
         let (log, region, epoch) = (self.log()?, claim.region, claim.epoch);
         let catch_up = async {
             copy.abort_queued_load().await;
@@ -130,7 +136,7 @@ impl<S: Shard> Server<S> {
                 return Ok(Progress::Empty);
             }
             // Beginning a transaction resolves every earlier commit, so the log cannot grow afterwards.
-            drop(within(LOG_TIMEOUT, "beginning a transaction", self.store.begin(claim)).await?);
+            drop(self.begin_load(claim, serial).await?);
             copy.catch_up(log, epoch, Some(range)).await
         };
         match catch_up.await {
@@ -144,6 +150,11 @@ impl<S: Shard> Server<S> {
         None
     }
 
+    fn is_migration_target(&self, region: RegionId) -> bool {
+        let open = self.keeper.get().and_then(Weak::upgrade).and_then(|keeper| keeper.region(region));
+        open.is_some_and(|open| open.options().kind == OpenAs::Candidate)
+    }
+
     async fn follow_log(&self, region: RegionId, epoch: Epoch, range: &KeyRange) -> Result<FollowOutcome> {
         let copy = self.log().zip(self.copies.get(region));
         let (log, copy) =
@@ -155,7 +166,11 @@ impl<S: Shard> Server<S> {
             }
             copy.renew(log).await;
             let is_freshly_loaded = copy.is_freshly_loaded();
-            match copy.catch_up(log, epoch, Some(range)).await? {
+            let progress = copy.catch_up(log, epoch, Some(range)).await?;
+            if matches!(progress, Progress::Gap(_)) {
+                self.metrics.count_reload(ReloadCause::FollowerGap);
+            }
+            match progress {
                 Progress::Current => {
                     self.copies.index(region, range);
                     return Ok(FollowOutcome::Current);
@@ -191,6 +206,10 @@ impl<S: Shard> Following for Server<S> {
         let range = range.ok_or_else(|| RegionError::new("the region belongs to no keyspace"))?;
         match self.follow_log(region, epoch, range).await {
             Err(Error::Retry(why)) => Ok(FollowOutcome::Unavailable(why)),
+            // An error would close the copy, and so fail the migration. The promotion can load the region instead.
+            Err(error) if self.is_migration_target(region) => {
+                Ok(FollowOutcome::Unavailable(error.to_string()))
+            }
             followed => Ok(followed?),
         }
     }

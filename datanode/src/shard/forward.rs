@@ -8,10 +8,13 @@ use std::time::Duration;
 
 use metasrv_client::{CallError, ClientError, MetaClient, Route, RouteCache, Router};
 use tokio::sync::OnceCell;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use super::error::{RETRY, UNKNOWN, has_outcome};
+use super::kind::missing_keyspace;
+use super::metrics::Operation;
+use super::server::Server;
 use super::{Error, Node, Shard};
 
 /// Interval at which a node checks whether its keyspace has been created.
@@ -21,56 +24,66 @@ const KEYSPACE_POLL: Duration = Duration::from_millis(500);
 /// after two failed checks, because a paused process accepts connections but never responds.
 const OWNER_POLL: Duration = Duration::from_millis(500);
 
-/// Time that a stopping node keeps serving after its regions have left, until other nodes have the new
-/// routes.
-const LINGER: Duration = Duration::from_millis(250);
-
 /// Longest wait for requests in progress at the end of a stop.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 const DRAIN_POLL: Duration = Duration::from_millis(10);
 
 tokio::task_local! {
-    /// Whether the current request has sent a commit.
-    static HAS_COMMITTED: Cell<bool>;
+    /// Number of commits and forwarded requests of the current request that may have taken effect.
+    static POSSIBLE_WRITES: Cell<usize>;
 }
 
-pub(super) fn note_commit() {
-    let _ = HAS_COMMITTED.try_with(|flag| flag.set(true));
+/// Counts against the current request from before a write is sent, because the caller may not wait for its outcome.
+pub(super) struct PossibleWrite(());
+
+impl PossibleWrite {
+    pub fn begin() -> PossibleWrite {
+        let _ = POSSIBLE_WRITES.try_with(|count| count.set(count.get() + 1));
+        PossibleWrite(())
+    }
+
+    pub fn had_no_effect(self) {
+        let _ = POSSIBLE_WRITES.try_with(|count| count.set(count.get().saturating_sub(1)));
+    }
 }
 
-pub(super) struct Forwarder {
-    client: MetaClient,
-    keyspace: &'static str,
+pub(super) struct Forwarder<S: Shard> {
+    pub client: MetaClient,
+    server: Arc<Server<S>>,
     pub limit: Duration,
-    routes: RouteCache,
+    pub routes: RouteCache,
     router: OnceCell<Router>,
     /// Counts the requests in progress: each holds a clone of this `Arc`.
     requests: Arc<()>,
     pub is_stopping: AtomicBool,
 }
 
-impl Forwarder {
-    pub fn new(client: MetaClient, keyspace: &'static str, limit: Duration) -> Forwarder {
-        let routes = client.route_cache(client.config().cluster_id);
+impl<S: Shard> Forwarder<S> {
+    pub fn new(client: MetaClient, server: Arc<Server<S>>) -> Forwarder<S> {
+        let (routes, limit) =
+            (client.route_cache(client.config().cluster_id), server.options.forward_timeout);
         let (router, requests, is_stopping) = Default::default();
-        Forwarder { client, keyspace, limit, routes, router, requests, is_stopping }
+        Forwarder { client, server, limit, routes, router, requests, is_stopping }
     }
 
     /// Creates the router as soon as the keyspace exists, because the first request may arrive while metasrv
     /// is down.
     pub async fn prefetch_routes(self: Arc<Self>) {
-        while self.router().await.is_err() {
+        while self.create_router().await.is_err() {
             sleep(KEYSPACE_POLL).await;
         }
     }
 
+    async fn create_router(&self) -> Result<&Router, ClientError> {
+        self.router.get_or_try_init(|| self.client.keyspace_on(S::KEYSPACE, &self.routes, self.limit)).await
+    }
+
     async fn router(&self) -> Result<&Router, Error> {
-        let name = self.keyspace;
-        let create = self.router.get_or_try_init(|| self.client.keyspace_on(name, &self.routes, self.limit));
-        let why = match timeout(self.limit, create).await {
+        let why = match timeout(self.limit, self.create_router()).await {
             Ok(Ok(router)) => return Ok(router),
             Ok(Err(ClientError::NotFound(_))) => {
-                format!("keyspace {name} does not exist; run `metactl keyspace create {name} --hash --wait`")
+                let kind = if S::KIND.is_some() { Ok(S::KIND) } else { self.server.stored_kind().await };
+                missing_keyspace(S::KEYSPACE, kind.ok().flatten())
             }
             Ok(Err(error)) => format!("{error}. {}", error.advice()),
             Err(_) => format!("metasrv sent no routes within {:?}; see `metactl status`", self.limit),
@@ -82,31 +95,68 @@ impl Forwarder {
         &self,
         key: &[u8],
         is_idempotent: bool,
-        mut send: impl FnMut(Route) -> F,
+        send: impl FnMut(Route) -> F,
     ) -> Result<T, Status> {
         let _in_progress = Arc::clone(&self.requests);
-        let router = self.router().await?;
+        // An idempotent request counts too: a handler that runs again may give it another request id.
+        let (write, began) = (PossibleWrite::begin(), Instant::now());
+        let reply = self.send_until_final(key, is_idempotent, send).await;
+        let error = reply.as_ref().err().and_then(Error::from_marked);
+        self.server.metrics.observe(Operation::Forward, began, error.as_ref());
+        if matches!(error, Some(Error::Retry(_))) {
+            write.had_no_effect();
+        }
+        reply
+    }
+
+    async fn send_until_final<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        key: &[u8],
+        is_idempotent: bool,
+        mut send: impl FnMut(Route) -> F,
+    ) -> Result<T, Status> {
+        let (router, was_unknown) = (self.router().await?, &AtomicBool::new(false));
         let attempt = |route: Route| {
             let (node_id, reply) = (route.node_id, send(route));
             async move {
-                tokio::select! {
+                let reply = tokio::select! {
                     biased;
                     reply = reply => classify(reply),
-                    () = owner_changed(router, key, node_id) => {
+                    () = self.owner_changed(key, node_id) => {
                         Err(Error::Unknown(format!("datanode {node_id} lost the key before it replied")).into())
                     }
-                }
+                };
+                reply.inspect_err(|status| {
+                    _ = was_unknown.fetch_or(has_outcome(status, UNKNOWN), Ordering::Relaxed)
+                })
             }
         };
         let forwarded = match is_idempotent {
             true => router.call_idempotent(key, self.limit, attempt).await,
             false => router.call(key, self.limit, attempt).await,
         };
-        forwarded.map_err(|error| match error {
+        let reply = forwarded.map_err(|error| match error {
             CallError::Failed(status) if has_outcome(&status, UNKNOWN) => status,
             CallError::Failed(status) => Error::Unknown(status.message().to_owned()).into(),
             not_sent => Error::Retry(not_sent.to_string()).into(),
-        })?
+        })?;
+        reply.map_err(|status| match has_outcome(&status, RETRY) && was_unknown.load(Ordering::Relaxed) {
+            true => {
+                Error::Unknown(format!("an earlier attempt got no reply. Then: {}", status.message())).into()
+            }
+            false => status,
+        })
+    }
+
+    /// Resolves when the key has been routed to a node other than `node_id` at two checks in a row.
+    pub async fn owner_changed(&self, key: &[u8], node_id: u64) {
+        let mut failed_checks = 0;
+        while failed_checks < 2 {
+            sleep(OWNER_POLL).await;
+            let route = self.router.get().and_then(|router| router.locate(key));
+            failed_checks =
+                if route.is_some_and(|route| route.node_id != node_id) { failed_checks + 1 } else { 0 };
+        }
     }
 
     pub fn begin_stop(&self) {
@@ -114,7 +164,7 @@ impl Forwarder {
     }
 
     pub async fn drain(&self) {
-        sleep(LINGER).await;
+        sleep(self.server.options.linger).await;
         let is_idle = || Arc::strong_count(&self.requests) == 1;
         let drained = async {
             // Require idleness before and after a sleep, so that the server has time to write its last
@@ -131,10 +181,13 @@ impl Forwarder {
     }
 }
 
-/// Returns `Ok` for a final reply, which includes the service's own errors, and `Err` for a failure that the
-/// router may repeat.
+/// Returns `Ok` for a final reply, and `Err` for a failure that the router may repeat. The service's own errors
+/// are final. So is a refusal under overload, because repeating it would add to the load.
 fn classify<T>(reply: Result<T, Status>) -> Result<Result<T, Status>, Status> {
     match reply {
+        Err(status) if Error::from_marked(&status).is_some_and(|error| error.is_overloaded()) => {
+            Ok(Err(status))
+        }
         Err(status) if has_outcome(&status, RETRY) || has_outcome(&status, UNKNOWN) => Err(status),
         // Only a status that tonic created on this side has a source.
         Err(status) if status.source().is_some() => {
@@ -146,15 +199,6 @@ fn classify<T>(reply: Result<T, Status>) -> Result<Result<T, Status>, Status> {
             Err(error.into())
         }
         reply => Ok(reply),
-    }
-}
-
-async fn owner_changed(router: &Router, key: &[u8], node_id: u64) {
-    let mut failed_checks = 0;
-    while failed_checks < 2 {
-        sleep(OWNER_POLL).await;
-        let has_moved = router.locate(key).is_some_and(|route| route.node_id != node_id);
-        failed_checks = if has_moved { failed_checks + 1 } else { 0 };
     }
 }
 
@@ -191,16 +235,22 @@ impl<S: Shard> Node<S> {
 
     /// Runs the handler of a forwarded request. A graceful shutdown waits for the handler.
     ///
-    /// If the handler has committed a write and a later call returns [`Error::Retry`], repeating the request
-    /// would repeat that write. The reply then becomes [`Error::Unknown`]. Writes in spawned tasks are not
-    /// tracked.
+    /// If the handler has committed a write or forwarded a request, and a later call returns [`Error::Retry`],
+    /// repeating the handler could repeat a write. The reply then becomes [`Error::Unknown`]. Calls in spawned
+    /// tasks are not tracked.
     ///
     /// # Errors
     /// The handler's error.
     pub async fn handle<T>(&self, handler: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
         let _in_progress = Arc::clone(&self.forwarder.requests);
-        let tracked = async { (handler.await, HAS_COMMITTED.with(Cell::get)) };
-        match HAS_COMMITTED.scope(Cell::new(false), tracked).await {
+        // The handler may run within another one.
+        let write = PossibleWrite::begin();
+        let tracked = async { (handler.await, POSSIBLE_WRITES.with(Cell::get) > 0) };
+        let (reply, may_have_written) = POSSIBLE_WRITES.scope(Cell::new(0), tracked).await;
+        if !may_have_written {
+            write.had_no_effect();
+        }
+        match (reply, may_have_written) {
             (Err(status), true) if has_outcome(&status, RETRY) => {
                 Err(Error::Unknown(format!("the request failed after a commit: {}", status.message())).into())
             }

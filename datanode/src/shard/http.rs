@@ -13,36 +13,33 @@
 //! # }
 //! ```
 
+mod client;
+mod headers;
+mod listener;
+mod stream;
+
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, to_bytes};
-use axum::extract::{FromRequest as _, FromRequestParts, OriginalUri, RawPathParams, Request, State};
-use axum::http::header::{CONNECTION, RETRY_AFTER};
+use axum::extract::{FromRequest as _, FromRequestParts, RawPathParams, Request, State};
+use axum::http::header::{CONNECTION, CONTENT_TYPE, RETRY_AFTER};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, Version};
+use axum::http::{HeaderValue, StatusCode, Uri};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, OptionFuture};
+use hyper::upgrade::OnUpgrade;
 use tokio::time::timeout;
 use tonic::Status;
 
+use self::client::PeerClient;
+pub use self::listener::{Listener, serve};
 use super::error::{OUTCOME, RETRY, UNKNOWN, has_outcome, status_with_outcome};
 use super::{Error, Node, Shard};
 use crate::Route;
-
-/// Header that marks a request as forwarded by another node. Such a request is never forwarded again.
-const FORWARDED: &str = "metasrv-forwarded";
-
-/// Headers that describe one connection, and are not passed on.
-const HOP_BY_HOP: [&str; 7] =
-    ["connection", "expect", "keep-alive", "proxy-connection", "te", "transfer-encoding", "upgrade"];
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-const MAX_IDLE_CONNECTIONS_PER_NODE: usize = 256;
 
 /// Maximum size of an error message that is read from another node.
 const MAX_MESSAGE_BYTES: usize = 64 << 10;
@@ -77,12 +74,21 @@ impl<AppState: Sync> FromRequestParts<AppState> for MaxAge {
     }
 }
 
-/// A handler for a readiness probe. Returns status 200 once [`Node::is_warmed_up`], and 503 until then.
+/// A handler for a readiness probe. Returns status 200 once [`Node::is_warmed_up`], and 503 before that and
+/// during a shutdown.
 pub async fn ready<S: Shard>(State(node): State<Node<S>>) -> (StatusCode, &'static str) {
-    match node.is_warmed_up() {
-        true => (StatusCode::OK, "ready\n"),
-        false => (StatusCode::SERVICE_UNAVAILABLE, "followers are loading\n"),
+    if node.forwarder.is_stopping.load(Ordering::Relaxed) {
+        (StatusCode::SERVICE_UNAVAILABLE, "the node is stopping\n")
+    } else if node.is_warmed_up() {
+        (StatusCode::OK, "ready\n")
+    } else {
+        (StatusCode::SERVICE_UNAVAILABLE, "followers are loading\n")
     }
+}
+
+/// A handler that serves [`Node::metrics`] to Prometheus.
+pub async fn metrics<S: Shard>(State(node): State<Node<S>>) -> Response {
+    ([(CONTENT_TYPE, prometheus::TEXT_FORMAT)], node.metrics()).into_response()
 }
 
 /// Runs each route of `routes` on the node that owns the key in the path parameter `key_parameter`. Routes
@@ -90,8 +96,12 @@ pub async fn ready<S: Shard>(State(node): State<Node<S>>) -> (StatusCode, &'stat
 /// [`Error`] for their failures.
 ///
 /// A request is sent again if it certainly had no effect. After an unknown outcome, only methods that HTTP
-/// defines as idempotent are repeated, such as GET, PUT and DELETE. Nodes talk plain HTTP/1.1. The body is
-/// buffered, up to the `DefaultBodyLimit` of an outer layer, or 2 MiB.
+/// defines as idempotent are repeated, such as GET, PUT and DELETE. The body is buffered, up to the
+/// `DefaultBodyLimit` of an outer layer, or 2 MiB.
+///
+/// Nodes talk HTTP/1.1, with the TLS settings of their [`MetaClient`](crate::MetaClient) if the owner has announced
+/// TLS; see [`Listener`]. A WebSocket, or a response of unknown length, ends when the key's owner changes or
+/// discards the region's state.
 ///
 /// A GET or HEAD request with [`MaxAge`] runs locally if this node follows the key's region. If its handler then
 /// returns [`Error::Retry`], the request goes to the owner.
@@ -103,20 +113,14 @@ pub fn forward<S: Shard, AppState: Clone + Send + Sync + 'static>(
     node: &Node<S>,
     key_parameter: &'static str,
 ) -> axum::Router<AppState> {
-    let mut connector = HttpConnector::new();
-    connector.set_nodelay(true);
-    connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
-    let client = Client::builder(TokioExecutor::new())
-        .pool_timer(TokioTimer::new())
-        .pool_idle_timeout(IDLE_TIMEOUT)
-        .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS_PER_NODE)
-        .build(connector);
-    let proxy = std::sync::Arc::new(Proxy { node: node.clone(), client, key_parameter });
+    let client = PeerClient::new(node.forwarder.client.config().tls.as_ref());
+    let proxy = Arc::new(Proxy { node: node.clone(), client, key_parameter });
     routes.route_layer(from_fn(move |request: Request, next: Next| {
-        let proxy = std::sync::Arc::clone(&proxy);
+        let proxy = Arc::clone(&proxy);
         async move {
             let mut response = proxy.serve(request, next).await;
-            if proxy.node.forwarder.is_stopping.load(Ordering::Relaxed) {
+            let is_stopping = proxy.node.forwarder.is_stopping.load(Ordering::Relaxed);
+            if is_stopping && response.status() != StatusCode::SWITCHING_PROTOCOLS {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             response
@@ -126,7 +130,7 @@ pub fn forward<S: Shard, AppState: Clone + Send + Sync + 'static>(
 
 struct Proxy<S: Shard> {
     node: Node<S>,
-    client: Client<HttpConnector, Body>,
+    client: PeerClient,
     key_parameter: &'static str,
 }
 
@@ -141,8 +145,8 @@ impl<S: Shard> Proxy<S> {
         let Some((_, key)) = parameters.iter().find(|(name, _)| *name == self.key_parameter) else {
             return next.run(request).await;
         };
-        if parts.headers.contains_key(FORWARDED) {
-            return self.run_locally(request, next).await.unwrap_or_else(|status| from_status(&status));
+        if headers::is_forwarded(&parts.headers) {
+            return self.run_as_owner(key, request, next).await.unwrap_or_else(|status| from_status(&status));
         }
         let forwarder = &self.node.forwarder;
         let body = match timeout(forwarder.limit, Bytes::from_request(request, &())).await {
@@ -164,9 +168,10 @@ impl<S: Shard> Proxy<S> {
         let send = |route: Route| {
             let (parts, body, next) = (parts.clone(), Body::from(body.clone()), next.clone());
             async move {
+                let request = Request::from_parts(parts, body);
                 match route.node_id == self.node.id() {
-                    true => self.run_locally(Request::from_parts(parts, body), next).await,
-                    false => self.send(&route.node_addr, parts, body).await,
+                    true => self.run_as_owner(key, request, next).await,
+                    false => self.send(key, &route, request).await,
                 }
             }
         };
@@ -180,33 +185,67 @@ impl<S: Shard> Proxy<S> {
         self.node.handle(async { check_outcome(next.run(request).await).await }).await
     }
 
-    async fn send(&self, addr: &str, mut parts: Parts, body: Body) -> Result<Response, Status> {
-        // A nested router has removed its prefix from `parts.uri`.
-        let uri = parts.extensions.get::<OriginalUri>().map_or(&parts.uri, |original| &original.0);
-        let target = format!("http://{addr}{}", uri.path_and_query().map_or("/", |path| path.as_str()));
-        parts.uri = target
-            .parse()
-            .map_err(|error| Error::Retry(format!("{addr} is not a valid HTTP address: {error}")))?;
-        parts.version = Version::HTTP_11;
-        parts.extensions.clear();
-        remove_hop_by_hop(&mut parts.headers);
-        parts.headers.insert(FORWARDED, HeaderValue::from(self.node.id()));
-        let sent = self.client.request(Request::from_parts(parts, body)).await;
-        let mut response = sent.map_err(|error| {
-            let causes =
-                std::iter::successors(Some(&error as &dyn std::error::Error), |&cause| cause.source());
-            let why = format!("the request to {addr} failed: {}", causes.last().unwrap_or(&error));
-            if error.is_connect() { Error::Retry(why) } else { Error::Unknown(why) }
-        })?;
-        remove_hop_by_hop(response.headers_mut());
-        check_outcome(response.map(Body::new)).await
+    /// Runs the handler, and ends its stream together with the state that the handler saw.
+    async fn run_as_owner(&self, key: &str, mut request: Request, next: Next) -> Result<Response, Status> {
+        let region = self.node.shared.locate(key.as_bytes()).ok().and_then(|(_, region)| region);
+        let state_ended = OptionFuture::from(region.map(|region| region.state_ended()));
+        let mut upgrade = None;
+        if let Some(client) = take_upgrade(&mut request) {
+            // The handler gets one end of a pipe instead of the client's connection, which could not be taken back.
+            let (for_handler, pipe) = stream::upgrade_pipe().await.map_err(Error::Retry)?;
+            request.extensions_mut().insert(for_handler);
+            upgrade = Some((client, pipe));
+        }
+        let response = self.run_locally(request, next).await?;
+        let ended = || {
+            let owner_changed = self.owner_changed(key, self.node.id());
+            async move {
+                tokio::select! {
+                    Some(()) = state_ended => {}
+                    () = owner_changed => {}
+                }
+            }
+            .boxed()
+        };
+        Ok(match upgrade.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS) {
+            Some((client, pipe)) => {
+                tokio::spawn(stream::relay(client, pipe, ended()));
+                response
+            }
+            None => stream::end_with(response, ended),
+        })
+    }
+
+    async fn send(&self, key: &str, route: &Route, mut request: Request) -> Result<Response, Status> {
+        if !headers::count_hop(&mut request) {
+            return Ok(StatusCode::NO_CONTENT.into_response());
+        }
+        let upgrade = take_upgrade(&mut request);
+        headers::prepare_request(&mut request, self.node.id(), upgrade.is_some());
+        let has_tls = self.node.forwarder.routes.has_tls(route);
+        let mut response = self.client.send(&route.node_addr, has_tls, request).await?;
+        let upgrade = upgrade.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS);
+        headers::prepare_response(&mut response, self.node.id(), upgrade.is_some());
+        // The owner ends the stream too, unless it is paused or has an older version.
+        let ended = || self.owner_changed(key, route.node_id);
+        let Some(client) = upgrade else {
+            return Ok(stream::end_with(check_outcome(response).await?, ended));
+        };
+        let owner = hyper::upgrade::on(&mut response).await;
+        let owner = owner.map_err(|error| Error::Unknown(format!("the upgrade failed: {error}")))?;
+        tokio::spawn(stream::relay(client, hyper_util::rt::TokioIo::new(owner), ended()));
+        Ok(response)
+    }
+
+    fn owner_changed(&self, key: &str, owner: u64) -> BoxFuture<'static, ()> {
+        let (forwarder, key) = (Arc::clone(&self.node.forwarder), key.to_owned());
+        async move { forwarder.owner_changed(key.as_bytes(), owner).await }.boxed()
     }
 }
 
-fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    for name in HOP_BY_HOP {
-        headers.remove(name);
-    }
+/// Takes the client's connection out of a request that asks for another protocol, such as WebSocket.
+fn take_upgrade(request: &mut Request) -> Option<OnUpgrade> {
+    headers::wants_upgrade(request.headers()).then(|| request.extensions_mut().remove()).flatten()
 }
 
 /// Turns a response that is marked as [`RETRY`] or [`UNKNOWN`] into an error. Every other response is final.

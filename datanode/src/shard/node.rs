@@ -10,14 +10,15 @@ use metasrv_client::MetaClient;
 use metasrv_core::id::RegionId;
 use metasrv_core::time::Clock;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::OwnedMutexGuard;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::error::not_admitted;
 use super::following::sweep_logs;
 use super::forward::Forwarder;
+use super::kind::check_stored;
 use super::region::Region;
+use super::reload::verify_regions;
 use super::server::Server;
 use super::{Error, NodeOptions, Result, Shard};
 use crate::lease::write_health::DECISIVE_CHECKS;
@@ -55,7 +56,7 @@ pub(crate) type Compare<S> = fn(&S, &S) -> Option<String>;
 /// would.
 pub struct Node<S: Shard> {
     pub(super) shared: Arc<Shared<S>>,
-    pub(super) forwarder: Arc<Forwarder>,
+    pub(super) forwarder: Arc<Forwarder<S>>,
     running: Arc<Running>,
 }
 
@@ -99,7 +100,8 @@ impl<S: Shard> Node<S> {
     /// proxy or service mesh in front of that port hides a dead process, which switches fast failover off.
     ///
     /// # Errors
-    /// The arguments are invalid, metasrv does not respond in time, or the store fails its probe.
+    /// The arguments are invalid, metasrv does not respond in time, the store fails its probe, or its rows are
+    /// not of [`Shard::KIND`].
     pub async fn start(client: MetaClient, addr: impl Into<String>, store: S::Store) -> Result<Node<S>> {
         Node::start_with(client, addr, store, NodeOptions::default()).await
     }
@@ -133,18 +135,23 @@ impl<S: Shard> Node<S> {
         let heartbeats = heartbeats.map_err(Error::failed)?;
         let keeper = Arc::clone(heartbeats.keeper());
         keeper.index_ranges();
+        server.keeper.get_or_init(|| Arc::downgrade(&keeper));
         heartbeats.start();
         wait_for_metasrv(&heartbeats, &client, options.start_timeout).await?;
         server.installation.store(client.installation(), Ordering::Relaxed);
         server.probe().await?;
+        if let Some(declared) = S::KIND {
+            check_stored(S::KEYSPACE, declared, server.stored_kind().await?)?;
+        }
 
         let shared = Arc::new(Shared { server, keeper, compare, mismatch: OnceLock::new() });
-        let forwarder = Arc::new(Forwarder::new(client, S::KEYSPACE, options.forward_timeout));
+        let forwarder = Arc::new(Forwarder::new(client, Arc::clone(&shared.server)));
         let mut background = JoinSet::new();
         background.spawn(Arc::clone(&forwarder).prefetch_routes());
         background.spawn(sweep_logs(Arc::downgrade(&shared.server)));
         if let Some(interval) = options.probe_interval {
             background.spawn(probe_store(Arc::downgrade(&shared), interval));
+            background.spawn(verify_regions(Arc::downgrade(&shared), interval));
         }
         Ok(Node { shared, forwarder, running: Arc::new(Running { heartbeats, _background: background }) })
     }
@@ -260,53 +267,6 @@ impl<S: Shard> Shared<S> {
         }
     }
 
-    /// Takes the region's write lock, and reloads the state if it was discarded. The load continues if the
-    /// caller is dropped.
-    pub async fn lock_region(self: &Arc<Self>, region: &Arc<Region<S>>) -> Result<OwnedMutexGuard<()>> {
-        let turn = Arc::clone(&region.write_lock).lock_owned().await;
-        if region.with_state(|state| state.is_some()) {
-            return Ok(turn);
-        }
-        let (shared, region) = (Arc::clone(self), Arc::clone(region));
-        let reload = tokio::spawn(async move { shared.reload(&region).await.map(|()| turn) });
-        reload.await.map_err(|error| Error::Retry(error.to_string()))?
-    }
-
-    /// Reloads a discarded state, or gives up the region if that fails. During an outage of a store with a
-    /// check, the next request retries instead. The caller must hold the write lock, and no write guard.
-    pub async fn reload(&self, region: &Region<S>) -> Result<()> {
-        let id = region.claim.region;
-        let gone = || Error::Retry(format!("region {id} is no longer on this datanode"));
-        if region.is_given_up() {
-            return Err(gone());
-        }
-        let loaded = tokio::select! {
-            biased;
-            () = region.closed() => return Err(gone()),
-            loaded = self.server.load(region.claim, &region.range) => loaded,
-        };
-        let error = match loaded {
-            Ok(state) => {
-                region.set_state(Some(state));
-                return Ok(());
-            }
-            Err(error) => error,
-        };
-        let why = format!("region {id} could not be reloaded: {error}");
-        if !matches!(error, Error::Retry(_)) || !self.is_store_down().await {
-            self.give_up(region, &why);
-        }
-        Err(Error::Retry(why))
-    }
-
-    /// Returns whether the store has a check, and is unavailable or was so a moment ago.
-    async fn is_store_down(&self) -> bool {
-        // The probe covers an outage that began after the latest check.
-        self.server.has_check()
-            && (self.keeper.write_health().passed_checks < DECISIVE_CHECKS
-                || self.server.probe().await.is_err())
-    }
-
     /// Returns whether the node keeps its regions despite failed probes, because its checks report the fault
     /// to metasrv. Only metasrv can tell whether another node would do better.
     fn defers_to_metasrv(&self) -> bool {
@@ -330,14 +290,15 @@ impl<S: Shard> Shared<S> {
 
     /// Stops serving a region that the store has fenced. In a migration that is routine, and metasrv closes
     /// the region at once. Otherwise the node reports the region as given up after [`CLOSE_WAIT`].
-    pub fn give_up_if_fenced(&self, region: &Arc<Region<S>>, error: &Error) {
+    pub fn give_up_if_fenced(&self, region: &Region<S>, error: &Error) {
         if !matches!(error, Error::Fenced { .. }) || region.mark_given_up() {
             return;
         }
-        let (keeper, region, why) = (Arc::clone(&self.keeper), Arc::clone(region), error.to_string());
+        let (keeper, claim, closed) = (Arc::clone(&self.keeper), region.claim, region.closed());
+        let why = error.to_string();
         tokio::spawn(async move {
-            if timeout(CLOSE_WAIT, region.closed()).await.is_err() {
-                keeper.give_up(region.claim.region, region.claim.epoch, why);
+            if timeout(CLOSE_WAIT, closed).await.is_err() {
+                keeper.give_up(claim.region, claim.epoch, why);
             }
         });
     }

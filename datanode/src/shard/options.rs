@@ -12,7 +12,9 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct NodeOptions {
-    /// Time limit of a read, and of a write up to the start of its commit. Default: 3 s.
+    /// Time limit of a read. A write has this limit three times: for its wait in the region's queue, for beginning
+    /// its transaction, and for its work. A write that would queue for over half of it is refused at once.
+    /// Default: 3 s.
     pub request_timeout: Duration,
     /// Time limit of a commit. A commit that exceeds it has an unknown outcome. Default: 3 s.
     pub commit_timeout: Duration,
@@ -25,16 +27,20 @@ pub struct NodeOptions {
     pub start_timeout: Duration,
     /// Time limit for moving the regions away during a graceful shutdown. Default: 25 s.
     pub stop_timeout: Duration,
+    /// Time for which a stopping node keeps serving after its regions have left. Other nodes learn the new routes
+    /// meanwhile, and a load balancer can notice that the node is not ready. Default: 250 ms.
+    pub linger: Duration,
     /// Maximum number of running and waiting writes per region. Further writes fail with [`Error::Retry`].
     /// Default: 1,024.
     pub max_queued_writes: usize,
     /// Time between probes of the store, and between its [checks](super::Store::storage_check) while they
-    /// pass. A node that cannot use the store loses its regions. `None` switches probes and checks off.
-    /// Default: 1 s.
+    /// pass. A node that cannot use the store loses its regions. The [serials](super::Store::serials) of idle
+    /// regions are compared at this interval too. `None` switches all three off. Default: 1 s.
     pub probe_interval: Option<Duration>,
     /// Interval at which a follower reads the change log, from 10 ms to 10 minutes. Default: 1 s.
     pub follow_interval: Duration,
-    /// The node's version, and its zone, host, weight and limit of regions for placement.
+    /// The node's version, and its zone, host, weight and limit of regions for placement. Set `port_has_tls` if
+    /// your server expects the cluster's mutual TLS, so that `http::forward` on other nodes uses it.
     pub info: NodeInfo,
 }
 
@@ -47,6 +53,7 @@ impl Default for NodeOptions {
             forward_timeout: Duration::from_secs(15),
             start_timeout: Duration::from_secs(30),
             stop_timeout: Duration::from_secs(25),
+            linger: Duration::from_millis(250),
             max_queued_writes: 1_024,
             probe_interval: Some(Duration::from_secs(1)),
             follow_interval: Duration::from_secs(1),
@@ -72,6 +79,7 @@ impl NodeOptions {
             ("forward_timeout", self.forward_timeout),
             ("start_timeout", self.start_timeout),
             ("stop_timeout", self.stop_timeout),
+            ("linger", self.linger),
             ("probe_interval", self.probe_interval.unwrap_or(MAX_TIMEOUT)),
         ];
         if let Some((name, value)) = durations.iter().find(|(_, it)| it.is_zero() || *it > MAX_TIMEOUT) {

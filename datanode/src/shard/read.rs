@@ -8,9 +8,10 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::copy::RegionCopy;
+use super::metrics::Operation;
 use super::node::{ADMIT_WAIT, Node, REOPEN_POLL, Shared};
 use super::region::Region;
-use super::{Error, Result, Shard};
+use super::{Error, Result, Shard, Store as _};
 use crate::{NotConfirmed, ReadGuard, RegionId};
 
 impl<S: Shard> Node<S> {
@@ -23,7 +24,10 @@ impl<S: Shard> Node<S> {
     /// # Errors
     /// [`Error::Retry`] or [`Error::Fenced`] if another node owns the key, or the store does not respond.
     pub async fn read<T>(&self, key: impl AsRef<[u8]>, view: impl FnOnce(&S) -> T) -> Result<T> {
-        self.shared.read(key.as_ref(), None, view).await
+        let began = Instant::now();
+        let read = self.shared.read(key.as_ref(), None, view).await;
+        self.shared.server.metrics.observe(Operation::Read, began, read.as_ref().err());
+        read
     }
 
     /// Like [`Node::read`], but may miss writes that another node acknowledged within the last `age`. It
@@ -41,11 +45,13 @@ impl<S: Shard> Node<S> {
         age: Duration,
         view: impl FnOnce(&S) -> T,
     ) -> Result<T> {
-        let (shared, key) = (&self.shared, key.as_ref());
-        match shared.follower_of(key) {
+        let (shared, key, began) = (&self.shared, key.as_ref(), Instant::now());
+        let read = match shared.follower_of(key) {
             Some((region, copy)) => Box::pin(shared.read_copy(region, &copy, key, age, view)).await,
             None => shared.read(key, Some(age), view).await,
-        }
+        };
+        shared.server.metrics.observe(Operation::Read, began, read.as_ref().err());
+        read
     }
 
     /// Returns whether this node has a loaded follower of the key's region, which may serve
@@ -87,13 +93,20 @@ impl<S: Shard> Shared<S> {
     ) -> Result<T> {
         let limit = self.server.options.request_timeout;
         let read = async {
-            let (region, guard, output) = self.read_state(key, view).await?;
+            let (region, guard, (generation, output)) = self.read_state(key, view).await?;
             region.reads.fetch_add(1, Ordering::Relaxed);
             let confirmed = match age {
                 Some(age) => guard.confirm_within(age).await,
                 None => guard.confirm().await,
             };
             let error = match confirmed {
+                // The store may have confirmed the serial of a later state than the one that was read.
+                Ok(()) if self.server.store.serials().is_some() && region.generation() != generation => {
+                    Error::Retry(format!(
+                        "region {} was reloaded or moved during the read",
+                        region.claim.region
+                    ))
+                }
                 Ok(()) => return Ok(output),
                 Err(NotConfirmed::Replaced { newest, .. }) => Error::Fenced { newest },
                 Err(unknown) => Error::Retry(unknown.to_string()),
@@ -107,12 +120,12 @@ impl<S: Shard> Shared<S> {
     }
 
     /// Calls `view` on the in-memory state of the key's region. Returns the region, a read guard for that
-    /// state's epoch, and the result. The result may be stale until the caller confirms the guard.
+    /// state's epoch, its generation, and the result. The result may be stale until the caller confirms the guard.
     async fn read_state<T>(
         self: &Arc<Self>,
         key: &[u8],
         mut view: impl FnOnce(&S) -> T,
-    ) -> Result<(Arc<Region<S>>, ReadGuard, T)> {
+    ) -> Result<(Arc<Region<S>>, ReadGuard, (u64, T))> {
         let wait_until = Instant::now() + ADMIT_WAIT;
         loop {
             let (id, region) = self.locate(key)?;
@@ -128,7 +141,7 @@ impl<S: Shard> Shared<S> {
                 continue;
             };
             let viewed = region.with_state(|state| match state {
-                Some(state) => Ok(view(state)),
+                Some(state) => Ok((region.generation(), view(state))),
                 None => Err(view),
             });
             match viewed {

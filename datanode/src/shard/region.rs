@@ -2,13 +2,16 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex as StdMutex, MutexGuard, PoisonError, RwLock};
 
-use tokio::sync::{Mutex, Semaphore, watch};
+use tokio::sync::{Mutex, watch};
 
 use super::blocking::free_state;
-use super::{Claim, Error, KeyRange, Shard};
+use super::metrics::ReloadCause;
+use super::queue::WriteQueue;
+use super::{Claim, Error, KeyRange, Result, Serial, Shard};
 use crate::RegionStat;
+use crate::lease::write_guard::WriteTicket;
 
 /// A region that this node has opened for writing. Each epoch gets a new instance, so a state carries over
 /// only through the change log.
@@ -17,16 +20,27 @@ pub(super) struct Region<S: Shard> {
     pub range: KeyRange,
     /// Serializes writes and reloads. A write holds the lock until its change is applied.
     pub write_lock: Arc<Mutex<()>>,
-    /// Bounds the region's write queue: each running or waiting write holds one permit.
-    pub queue: Arc<Semaphore>,
+    pub queue: WriteQueue,
     pub reads: AtomicU64,
     pub writes: AtomicU64,
     /// The in-memory state, or `None` while it may differ from the store. Only the holder of `write_lock`
     /// clones the `Arc`.
     state: RwLock<Option<Arc<S>>>,
+    /// The serial of the last commit that is known to have succeeded. 0 if the store has no serials.
+    serial: AtomicU64,
+    /// Increases whenever the state is discarded, and when the region is closed.
+    generation: watch::Sender<u64>,
+    reload: StdMutex<PendingReload>,
     bytes: AtomicU64,
     is_given_up: AtomicBool,
     is_closed: watch::Sender<bool>,
+}
+
+#[derive(Default)]
+struct PendingReload {
+    cause: Option<ReloadCause>,
+    /// Makes a slow reload show as stuck writes.
+    stall: Option<WriteTicket>,
 }
 
 impl<S: Shard> Drop for Region<S> {
@@ -36,15 +50,18 @@ impl<S: Shard> Drop for Region<S> {
 }
 
 impl<S: Shard> Region<S> {
-    pub fn new(claim: Claim, range: KeyRange, max_queued_writes: usize) -> Region<S> {
+    pub fn new(claim: Claim, range: KeyRange, serial: u64, max_queued_writes: usize) -> Region<S> {
         Region {
             claim,
             range,
             write_lock: Arc::default(),
-            queue: Arc::new(Semaphore::new(max_queued_writes)),
+            queue: WriteQueue::new(max_queued_writes),
             reads: AtomicU64::new(0),
             writes: AtomicU64::new(0),
             state: RwLock::new(None),
+            serial: AtomicU64::new(serial),
+            generation: watch::Sender::new(0),
+            reload: StdMutex::default(),
             bytes: AtomicU64::new(0),
             is_given_up: AtomicBool::new(false),
             is_closed: watch::Sender::new(false),
@@ -62,17 +79,88 @@ impl<S: Shard> Region<S> {
         view(self.state.read().unwrap_or_else(PoisonError::into_inner).as_deref())
     }
 
-    pub fn set_state(&self, state: Option<S>) {
-        if let Some(Ok(bytes)) =
-            state.as_ref().map(|it| catch_unwind(AssertUnwindSafe(|| it.approximate_bytes())))
-        {
+    pub fn has_state(&self) -> bool {
+        self.with_state(|state| state.is_some())
+    }
+
+    /// Installs a loaded state. The region must have none.
+    pub fn set_state(&self, state: S) {
+        if let Ok(bytes) = catch_unwind(AssertUnwindSafe(|| state.approximate_bytes())) {
             self.bytes.store(bytes, Ordering::Relaxed);
         }
-        let state = state.map(Arc::new);
-        // Freeing a large state takes time, so it happens after the lock is released.
-        let previous =
-            std::mem::replace(&mut *self.state.write().unwrap_or_else(PoisonError::into_inner), state);
-        free_state(previous);
+        *self.state.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(state));
+        self.pending_reload().stall = None;
+    }
+
+    /// Drops the state, so that it is loaded before the next request. Needs no write lock: a running write has
+    /// checked the store itself, and its change is then not applied.
+    pub fn discard_state(&self, cause: ReloadCause) {
+        let mut slot = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        let Some(state) = slot.take() else { return };
+        self.note_discard(cause);
+        drop(slot);
+        free_state(Some(state));
+    }
+
+    fn note_discard(&self, cause: ReloadCause) {
+        tracing::info!(region = %self.claim.region, cause = cause.name(), "discarding the region's state");
+        self.set_reload_cause(cause);
+        self.generation.send_modify(|generation| *generation += 1);
+    }
+
+    fn pending_reload(&self) -> MutexGuard<'_, PendingReload> {
+        self.reload.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn set_reload_cause(&self, cause: ReloadCause) {
+        self.pending_reload().cause = Some(cause);
+    }
+
+    pub fn take_reload_cause(&self) -> Option<ReloadCause> {
+        self.pending_reload().cause.take()
+    }
+
+    /// Keeps the ticket that `stall` returns until the region has a state again, or is closed.
+    pub fn begin_stall(&self, stall: impl FnOnce() -> WriteTicket) {
+        let mut reload = self.pending_reload();
+        if !*self.is_closed.borrow() {
+            reload.stall.get_or_insert_with(stall);
+        }
+    }
+
+    pub fn serial(&self) -> u64 {
+        self.serial.load(Ordering::Acquire)
+    }
+
+    /// Records the serial of a successful commit, and returns the previous one. The caller must hold `write_lock`.
+    pub fn replace_serial(&self, serial: u64) -> u64 {
+        self.serial.swap(serial, Ordering::AcqRel)
+    }
+
+    /// Discards the state unless the store still has it. `stored` must have been read after `expected`, which is
+    /// a result of [`Region::serial`].
+    pub fn check_serial(&self, expected: u64, stored: Serial) -> Result<()> {
+        let (cause, why) = match stored {
+            Serial { number, .. } if number < expected => (ReloadCause::Rewind, "the store has lost commits"),
+            Serial { is_stale: true, .. } => (ReloadCause::Request, "an operator has requested that"),
+            _ => return Ok(()),
+        };
+        // After a later commit or reload, this result is outdated.
+        if self.serial() == expected {
+            self.discard_state(cause);
+        }
+        Err(Error::Retry(format!("region {} is being reloaded, because {why}", self.claim.region)))
+    }
+
+    pub fn generation(&self) -> u64 {
+        *self.generation.borrow()
+    }
+
+    /// Returns a future that resolves when the state is next discarded, or the region is closed.
+    #[cfg(feature = "http")]
+    pub fn state_ended(&self) -> impl Future<Output = ()> + Send + use<S> {
+        let mut generation = self.generation.subscribe();
+        async move { drop(generation.changed().await) }
     }
 
     /// Removes the state and returns it. The caller must hold `write_lock`.
@@ -97,7 +185,8 @@ impl<S: Shard> Region<S> {
             }
             Err(panic) => {
                 let error = Error::from_panic("Shard::apply", &*panic);
-                tracing::error!(region = %self.claim.region, %error, "discarding the region's state");
+                tracing::error!(region = %self.claim.region, %error, "could not apply a change");
+                self.note_discard(ReloadCause::Panic);
             }
         }
     }
@@ -114,11 +203,14 @@ impl<S: Shard> Region<S> {
 
     pub fn close(&self) {
         self.is_closed.send_replace(true);
+        self.generation.send_modify(|generation| *generation += 1);
+        self.pending_reload().stall = None;
     }
 
-    /// Resolves when the region is closed, or replaced by a higher epoch.
-    pub async fn closed(&self) {
-        let _ = self.is_closed.subscribe().wait_for(|is_closed| *is_closed).await;
+    /// Returns a future that resolves when the region is closed, or replaced by a higher epoch.
+    pub fn closed(&self) -> impl Future<Output = ()> + Send + use<S> {
+        let mut is_closed = self.is_closed.subscribe();
+        async move { drop(is_closed.wait_for(|is_closed| *is_closed).await) }
     }
 
     /// Returns the region's size, and its request counts since the last call.

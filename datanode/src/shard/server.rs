@@ -2,47 +2,67 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use metasrv_core::id::{Epoch, RegionId};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::blocking::poll_blocking;
 use super::error::within;
 use super::following::Copies;
+use super::kind::check_range;
+use super::metrics::{Metrics, Operation};
 use super::region::Region;
-use super::{Claim, Error, KeyRange, NodeOptions, Result, Shard, Store};
+use super::{Claim, Error, KeyRange, KeyspaceKind, NodeOptions, Result, Serial, Serials, Shard, Store};
 use crate::{
-    Abilities, Following, OpenAs, OpenOptions, OpenRequest, Position, RegionError, RegionRole, RegionServer,
-    RegionStat, Storage, StorageCheck,
+    Abilities, Following, OpenAs, OpenOptions, OpenRequest, Position, RegionAliveKeeper, RegionError,
+    RegionRole, RegionServer, RegionStat, Storage, StorageCheck,
 };
 
-/// Time limit for raising a region's epoch and recording its range.
+/// Time limit for each commit that claims a region when it is opened.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time limit for beginning the transaction of a load. It is short, because the connection may be dead.
+const BEGIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time limit of one probe of the store.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) type Tx<S> = <<S as Shard>::Store as Store>::Tx;
 
 pub(crate) struct Server<S: Shard> {
     pub(crate) store: Arc<S::Store>,
     pub(super) options: NodeOptions,
     pub(super) installation: AtomicU64,
+    /// The keeper of the node's heartbeat task, which owns this server.
+    pub(super) keeper: OnceLock<Weak<RegionAliveKeeper>>,
     pub(super) copies: Copies<S>,
+    pub(super) metrics: Metrics,
     process: u64,
+    /// The last serial that any region of this process has used.
+    last_serial: AtomicU64,
+    /// Limits the concurrent loads of owned regions.
+    loads: Semaphore,
     regions: RwLock<HashMap<RegionId, Arc<Region<S>>>>,
 }
 
 impl<S: Shard> Server<S> {
     pub(crate) fn new(store: S::Store, options: NodeOptions) -> Server<S> {
         let process = rand::random_range(1..1 << 63);
+        let max_loads = store.max_concurrent_loads().unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS);
         Server {
             store: Arc::new(store),
             options,
             installation: AtomicU64::new(0),
+            keeper: OnceLock::new(),
             copies: Copies::new(),
+            metrics: Metrics::new(),
             process,
+            last_serial: AtomicU64::new(0),
+            loads: Semaphore::new(max_loads),
             regions: RwLock::default(),
         }
     }
@@ -59,14 +79,63 @@ impl<S: Shard> Server<S> {
         self.regions.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
     }
 
-    /// Loads a region's state in a fenced transaction. Beginning the transaction resolves the outcome of
-    /// every earlier commit of the region.
-    pub(crate) async fn load(&self, claim: Claim, range: &KeyRange) -> Result<S> {
+    /// Loads a region's state in a fenced transaction. The store must have at least this `serial`.
+    pub(crate) async fn load(&self, claim: Claim, range: &KeyRange, serial: u64) -> Result<S> {
+        let began = Instant::now();
         let load = async {
-            let tx = self.store.begin(claim).await?;
-            load_state(&tx, claim.region, claim.epoch, range, "owner").await
+            let _permit = self.loads.acquire().await.map_err(Error::failed)?;
+            let tx = self.begin_load(claim, serial).await?;
+            let load = load_state(&tx, claim.region, claim.epoch, range, "owner");
+            within(self.options.load_timeout, "Shard::load", Box::pin(load)).await
         };
-        within(self.options.load_timeout, "Shard::load", Box::pin(load)).await
+        let loaded = load.await;
+        self.metrics.observe(Operation::Load, began, loaded.as_ref().err());
+        loaded
+    }
+
+    /// Begins a fenced transaction, which resolves the outcome of every earlier commit of the region.
+    pub(super) async fn begin_load(&self, claim: Claim, serial: u64) -> Result<Tx<S>> {
+        let tx = within(BEGIN_TIMEOUT, "beginning a transaction", Box::pin(self.store.begin(claim))).await?;
+        match self.store.serials() {
+            Some(serials) if serials.serial_at_begin(&tx).number < serial => {
+                Err(Error::Retry("the store lost commits just before the load".to_owned()))
+            }
+            _ => Ok(tx),
+        }
+    }
+
+    pub(super) fn next_serial(&self) -> u64 {
+        self.last_serial.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    /// Commits a new serial, which proves that everything that a load then reads is durable. Returns the new
+    /// serial, which is 0 if the store has none, and the previous one.
+    pub(super) async fn renew_serial(
+        &self,
+        claim: Claim,
+        range: &KeyRange,
+        limit: Duration,
+    ) -> Result<(u64, Serial)> {
+        let Some(serials) = self.store.serials() else { return Ok((0, Serial::NONE)) };
+        let serial = self.next_serial();
+        let renew = serials.renew_serial(claim, S::KEYSPACE, range, serial);
+        Ok((serial, within(limit, "renewing the serial in the store", renew).await?))
+    }
+
+    /// Returns the region's newest epoch. Discards the state and fails if the store no longer has that state.
+    pub(super) async fn confirm(&self, serials: &dyn Serials<Tx<S>>, region: &Region<S>) -> Result<Epoch> {
+        let (expected, limit) = (region.serial(), self.options.request_timeout);
+        let (newest, stored) =
+            within(limit, "reading the serial", serials.newest_serial(region.claim)).await?;
+        if newest <= region.claim.epoch {
+            region.check_serial(expected, stored)?;
+        }
+        Ok(newest)
+    }
+
+    /// Returns the kind of keyspace that the store's rows have, if it is known.
+    pub(super) async fn stored_kind(&self) -> Result<Option<KeyspaceKind>> {
+        within(PROBE_TIMEOUT, "reading the keyspace's kind", self.store.keyspace_kind(S::KEYSPACE)).await
     }
 
     pub(super) async fn probe(&self) -> Result<()> {
@@ -79,26 +148,38 @@ impl<S: Shard> Server<S> {
         self.options.probe_interval.is_some() && self.store.storage_check().is_some()
     }
 
-    /// Fences the region and the source of its take-over. Rows do not name their region, so none has to move.
-    async fn acquire(&self, claim: Claim, request: &OpenRequest) -> Result<()> {
-        let log = self.log().zip(request.range.as_ref());
+    /// Fences the region, and the source if `request` has a take-over. Rows do not name their region, so none has
+    /// to move. `limit` applies to each commit.
+    pub(super) async fn acquire(
+        &self,
+        claim: Claim,
+        range: Option<&KeyRange>,
+        request: Option<&OpenRequest>,
+        limit: Duration,
+    ) -> Result<()> {
+        const STEP: &str = "raising the epoch in the store";
+        let source =
+            request.and_then(|it| Some((it.take_over.as_ref()?.from, it.source_epoch()?, it.is_merge)));
+        let log = self.log().zip(range);
         let has_log = match log {
-            Some((log, range)) if request.take_over.is_none() => log.raise_and_inherit(claim, range).await?,
-            _ => self.store.raise(claim).await.map(|()| false)?,
+            Some((log, range)) if request.is_none_or(|request| request.take_over.is_none()) => {
+                within(limit, STEP, log.raise_and_inherit(claim, range)).await?
+            }
+            _ => within(limit, STEP, self.store.raise(claim)).await.map(|()| false)?,
         };
-        if let Some((part, epoch)) = request.take_over.as_ref().zip(request.source_epoch()) {
-            match self.store.raise(Claim { region: part.from, epoch, ..claim }).await {
+        if let Some((region, epoch, is_merge)) = source {
+            match within(limit, STEP, self.store.raise(Claim { region, epoch, ..claim })).await {
                 // The source of a split has an owner of its own, which has fenced the old writer.
-                Err(Error::Fenced { newest }) if !request.is_merge && newest >= epoch => {}
+                Err(Error::Fenced { newest }) if !is_merge && newest >= epoch => {}
                 raised => raised?,
             }
         }
-        if let Some(range) = &request.range {
-            self.store.record_range(claim, S::KEYSPACE, range).await?;
+        if let Some(range) = range {
+            within(limit, STEP, self.store.record_range(claim, S::KEYSPACE, range)).await?;
         }
         // A new log starts last, because the steps above fence other regions that could write to its range.
         match log {
-            Some((log, range)) if !has_log => log.start_log(claim, range).await,
+            Some((log, range)) if !has_log => within(limit, STEP, log.start_log(claim, range)).await,
             _ => Ok(()),
         }
     }
@@ -111,7 +192,7 @@ impl<S: Shard> Server<S> {
 
 /// Calls [`Shard::load`], and logs how long it took.
 pub(super) async fn load_state<S: Shard>(
-    tx: &<S::Store as Store>::Tx,
+    tx: &Tx<S>,
     region: RegionId,
     epoch: Epoch,
     range: &KeyRange,
@@ -140,25 +221,27 @@ impl<S: Shard> RegionServer for Server<S> {
     }
 
     async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
+        let range = request.range.as_ref();
+        range.map_or(Ok(()), |range| check_range(S::KEYSPACE, S::KIND, range))?;
         if request.is_upgrade {
             self.demote(request.region).await;
         }
         self.remove(request.region);
         let copy = self.copies.remove(request.region);
         let claim = self.claim(request.installation, request.region, request.epoch);
-        within(CLAIM_TIMEOUT, "raising the epoch in the store", Box::pin(self.acquire(claim, request)))
-            .await?;
+        Box::pin(self.acquire(claim, range, Some(request), CLAIM_TIMEOUT)).await?;
         // An open without a range only fences a region that was dropped or merged.
-        let Some(range) = &request.range else { return Ok(()) };
-        let region = Region::new(claim, range.clone(), self.options.max_queued_writes);
+        let Some(range) = range else { return Ok(()) };
+        let (serial, _) = self.renew_serial(claim, range, CLAIM_TIMEOUT).await?;
+        let region = Region::new(claim, range.clone(), serial, self.options.max_queued_writes);
         let promoted = match copy {
-            Some(copy) => Box::pin(self.promote(&copy, claim, range)).await,
+            Some(copy) => Box::pin(self.promote(&copy, claim, range, serial)).await,
             None => None,
         };
-        region.set_state(Some(match promoted {
+        region.set_state(match promoted {
             Some(state) => state,
-            None => self.load(claim, range).await?,
-        }));
+            None => self.load(claim, range, serial).await?,
+        });
         self.regions.write().unwrap_or_else(PoisonError::into_inner).insert(request.region, Arc::new(region));
         Ok(())
     }
@@ -207,7 +290,10 @@ impl<S: Shard> RegionServer for Server<S> {
     }
 
     async fn newest_epoch(&self, region: RegionId) -> Result<Epoch, RegionError> {
-        Ok(self.store.newest_epoch(region).await?)
+        Ok(match self.store.serials().zip(self.region(region)) {
+            Some((serials, owned)) => self.confirm(serials, &owned).await?,
+            None => self.store.newest_epoch(region).await?,
+        })
     }
 }
 

@@ -3,8 +3,8 @@
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_proto::admin::KeyRange;
 
-use super::ChangeLog;
 use super::error::Result;
+use super::{ChangeLog, KeyspaceKind, Serials};
 use crate::{Recovery, StorageCheck};
 
 /// A process's claim to be the only writer of a region.
@@ -26,6 +26,20 @@ impl Claim {
     pub fn new(installation: u64, region: RegionId, epoch: Epoch, process: u64) -> Claim {
         Claim { installation, region, epoch, process }
     }
+}
+
+/// The state of a store's connection pool, for metrics.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub struct PoolStatus {
+    /// Size limit of the pool.
+    pub max_connections: usize,
+    /// Number of open connections.
+    pub connections: usize,
+    /// Number of open connections that are not in use.
+    pub idle_connections: usize,
+    /// Number of calls that wait for a connection.
+    pub waiting: usize,
 }
 
 /// A transactional store that all nodes of a service share. `fencing::test_store` checks an implementation.
@@ -109,6 +123,31 @@ pub trait Store: Send + Sync + 'static {
 
     /// Returns the store's change log, if it has one. Without it, the service has no followers.
     fn change_log(&self) -> Option<&dyn ChangeLog<Self::Tx>> {
+        None
+    }
+
+    /// Returns the store's serials, if it has them. Without them, stop all nodes before the store is restored or
+    /// fails over: a running node would keep serving commits that the store has lost.
+    fn serials(&self) -> Option<&dyn Serials<Self::Tx>> {
+        None
+    }
+
+    /// Returns the kind of keyspace that the stored rows were written with, if the store knows it.
+    ///
+    /// # Errors
+    /// The store is unavailable.
+    fn keyspace_kind(&self, _keyspace: &str) -> impl Future<Output = Result<Option<KeyspaceKind>>> + Send {
+        async { Ok(None) }
+    }
+
+    /// Returns how many regions an owner may load at once, or `None` for no limit. Each load holds a
+    /// transaction, so a store with a pool must keep connections for writes.
+    fn max_concurrent_loads(&self) -> Option<usize> {
+        None
+    }
+
+    /// Returns the state of the store's connection pool, if it has one.
+    fn pool_status(&self) -> Option<PoolStatus> {
         None
     }
 }

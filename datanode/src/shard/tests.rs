@@ -9,6 +9,9 @@ mod http;
 mod lifecycle;
 mod memory;
 mod outages;
+mod overload;
+#[cfg(feature = "http")]
+mod streams;
 
 use std::time::Duration;
 

@@ -10,17 +10,17 @@ use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::error::{catch_panic, not_admitted};
-use super::forward::note_commit;
+use super::forward::PossibleWrite;
+use super::metrics::{Operation, ReloadCause};
 use super::node::{ADMIT_WAIT, Node, REOPEN_POLL, Shared};
 use super::region::Region;
-use super::{Error, Result, Shard, Store};
+use super::server::Tx;
+use super::{Error, Result, Serial, Shard, Store};
 use crate::WriteGuard;
 
 /// Interval at which a running write checks that its region still admits writes. A migration waits 200 ms for
 /// running writes.
 const STOP_POLL: Duration = Duration::from_millis(100);
-
-type Tx<S> = <<S as Shard>::Store as Store>::Tx;
 
 /// The context that [`Node::write`] passes to its closure. No other write runs in the region meanwhile.
 #[non_exhaustive]
@@ -40,6 +40,15 @@ struct Permit<S: Shard> {
     write_lock: OwnedMutexGuard<()>,
     guard: WriteGuard,
     _slot: OwnedSemaphorePermit,
+    acquired_at: Instant,
+}
+
+/// A write whose work is done.
+struct Prepared<S: Shard> {
+    tx: Tx<S>,
+    change: Option<S::Change>,
+    /// The serial that the commit sets, or 0 if the store has none.
+    serial: u64,
 }
 
 impl<S: Shard> Node<S> {
@@ -51,8 +60,8 @@ impl<S: Shard> Node<S> {
     /// begun, it finishes without the caller.
     ///
     /// # Errors
-    /// [`Error::Retry`] if another node owns the key; see [`Node::forward`]. Only [`Error::Unknown`] may have
-    /// written something.
+    /// [`Error::Retry`] if another node owns the key; see [`Node::forward`]. It is also returned if the region
+    /// is [overloaded](Error::is_overloaded). Only [`Error::Unknown`] may have written something.
     ///
     /// # Panics
     /// Under `TestMetasrv::node`, if the change disagrees with the store.
@@ -61,30 +70,56 @@ impl<S: Shard> Node<S> {
         key: impl AsRef<[u8]>,
         work: impl AsyncFnOnce(Turn<'_, S>) -> Result<(Option<S::Change>, T)>,
     ) -> Result<T> {
-        let (shared, key) = (&self.shared, key.as_ref());
-        let limit = shared.server.options.request_timeout;
-        let prepare = async {
-            let permit = shared.permit(key).await?;
-            let prepared = tokio::select! {
-                biased;
-                prepared = Box::pin(shared.prepare(&permit.region, key, work)) => prepared?,
-                error = shared.stopped(&permit.guard) => return Err(error),
-            };
-            Ok((permit, prepared))
-        };
-        let timed_out = |_| Error::Retry(format!("the write did not reach its commit within {limit:?}"));
-        let (permit, (tx, change, output)) = timeout(limit, prepare).await.map_err(timed_out)??;
-
-        note_commit();
-        let (reply, committed) = oneshot::channel();
-        tokio::spawn(Arc::clone(shared).commit(permit, tx, change, reply));
-        let committed = committed.await.map_err(|_| Error::Unknown("the commit was interrupted".to_owned()));
-        shared.panic_on_mismatch();
-        committed?.map(|()| output)
+        let began = Instant::now();
+        let written = self.shared.write(key.as_ref(), work).await;
+        self.shared.server.metrics.observe(Operation::Write, began, written.as_ref().err());
+        written
     }
 }
 
 impl<S: Shard> Shared<S> {
+    /// Each step has a time limit of its own. Under one limit for all, each write of an overloaded region would get
+    /// the lock just before its deadline, and none would commit.
+    async fn write<T>(
+        self: &Arc<Self>,
+        key: &[u8],
+        work: impl AsyncFnOnce(Turn<'_, S>) -> Result<(Option<S::Change>, T)>,
+    ) -> Result<T> {
+        let began = Instant::now();
+        let permit = self.step("get its turn", self.permit(key)).await;
+        self.server.metrics.observe(Operation::Queue, began, permit.as_ref().err());
+        let permit = permit?;
+        let (prepared, output) = tokio::select! {
+            biased;
+            prepared = Box::pin(self.prepare(&permit.region, key, work)) => prepared.inspect_err(|error| {
+                if matches!(error, Error::Rejected(_)) {
+                    permit.region.queue.record(permit.acquired_at.elapsed());
+                }
+            })?,
+            error = self.stopped(&permit.guard) => return Err(error),
+        };
+
+        let write = PossibleWrite::begin();
+        let (reply, committed) = oneshot::channel();
+        tokio::spawn(Arc::clone(self).commit(permit, prepared, reply));
+        let committed = committed.await.map_err(|_| Error::Unknown("the commit was interrupted".to_owned()));
+        self.panic_on_mismatch();
+        if committed
+            .as_ref()
+            .is_ok_and(|result| matches!(result, Err(Error::Retry(_) | Error::Fenced { .. })))
+        {
+            write.had_no_effect();
+        }
+        committed?.map(|()| output)
+    }
+
+    async fn step<T>(&self, goal: &str, step: impl Future<Output = Result<T>>) -> Result<T> {
+        let limit = self.server.options.request_timeout;
+        timeout(limit, step)
+            .await
+            .map_err(|_| Error::Retry(format!("the write did not {goal} within {limit:?}")))?
+    }
+
     /// Acquires a queue slot, the write lock and a write guard for the key's region. The guard comes last, so
     /// that a migration waits for one write and not for the whole queue.
     async fn permit(self: &Arc<Self>, key: &[u8]) -> Result<Permit<S>> {
@@ -92,16 +127,11 @@ impl<S: Shard> Shared<S> {
         loop {
             match self.locate(key)? {
                 (id, Some(region)) => {
-                    let slot = Arc::clone(&region.queue).try_acquire_owned().map_err(|_| {
-                        let limit = self.server.options.max_queued_writes;
-                        Error::Retry(format!(
-                            "{limit} writes are already queued for region {id}; retry later"
-                        ))
-                    })?;
-                    let turn = self.lock_region(&region).await?;
+                    let _slot = region.queue.enter(id, self.server.options.request_timeout / 2)?;
+                    let write_lock = self.lock_region(&region).await?;
                     let guard = self.admit(id, key, wait_until).await?;
                     if let Some(guard) = guard.filter(|guard| guard.epoch() == region.claim.epoch) {
-                        return Ok(Permit { region, write_lock: turn, guard, _slot: slot });
+                        return Ok(Permit { region, write_lock, guard, _slot, acquired_at: Instant::now() });
                     }
                 }
                 (id, None) => drop(self.admit(id, key, wait_until).await?),
@@ -110,24 +140,39 @@ impl<S: Shard> Shared<S> {
         }
     }
 
-    async fn prepare<T>(
-        &self,
-        region: &Arc<Region<S>>,
-        key: &[u8],
-        work: impl AsyncFnOnce(Turn<'_, S>) -> Result<(Option<S::Change>, T)>,
-    ) -> Result<(Tx<S>, Option<S::Change>, T)> {
-        region.writes.fetch_add(1, Ordering::Relaxed);
-        let state = region.state().ok_or_else(|| Error::Retry("the region is being loaded".to_owned()))?;
-        let log = self.server.log();
-        let begun = match log {
+    /// Begins a transaction, and checks that the store still has the state. Also returns whether the log is tailed.
+    async fn begin(&self, region: &Region<S>) -> Result<(Tx<S>, bool)> {
+        let begun = match self.server.log() {
             Some(log) => log.begin_logged(region.claim).await,
             None => self.server.store.begin(region.claim).await.map(|tx| (tx, false)),
         };
-        let (mut tx, is_tailed) = begun.inspect_err(|error| self.give_up_if_fenced(region, error))?;
+        match (self.server.store.serials(), &begun) {
+            (Some(serials), Ok((tx, _))) => {
+                region.check_serial(region.serial(), serials.serial_at_begin(tx))?
+            }
+            // Only a rewind lowers an epoch.
+            (Some(_), Err(Error::Fenced { newest })) if *newest < region.claim.epoch => {
+                region.check_serial(region.serial(), Serial::NONE)?;
+            }
+            _ => {}
+        }
+        begun.inspect_err(|error| self.give_up_if_fenced(region, error))
+    }
+
+    async fn prepare<T>(
+        &self,
+        region: &Region<S>,
+        key: &[u8],
+        work: impl AsyncFnOnce(Turn<'_, S>) -> Result<(Option<S::Change>, T)>,
+    ) -> Result<(Prepared<S>, T)> {
+        region.writes.fetch_add(1, Ordering::Relaxed);
+        let state = region.state().ok_or_else(|| Error::Retry("the region is being loaded".to_owned()))?;
+        let (mut tx, is_tailed) = self.step("begin its transaction", self.begin(region)).await?;
         let place = region.range.place(key);
         let turn = Turn { state: &*state, tx: &tx, place: &place };
-        let (change, output) = catch_panic("the write", async { work(turn).await }).await?;
-        if let Some((log, change)) = log.filter(|_| is_tailed).zip(change.as_ref()) {
+        let (change, output) =
+            self.step("reach its commit", catch_panic("the write", async { work(turn).await })).await?;
+        if let Some((log, change)) = self.server.log().filter(|_| is_tailed).zip(change.as_ref()) {
             let encoded = S::CODEC.encode(change).inspect_err(|error| {
                 tracing::warn!(
                     region = %region.claim.region,
@@ -137,7 +182,12 @@ impl<S: Shard> Shared<S> {
             });
             log.append(&mut tx, encoded.ok());
         }
-        Ok((tx, change.map(|change| self.round_trip(change)), output))
+        let mut serial = 0;
+        if let Some(serials) = self.server.store.serials() {
+            serial = self.server.next_serial();
+            serials.set_serial(&mut tx, serial);
+        }
+        Ok((Prepared { tx, change: change.map(|change| self.round_trip(change)), serial }, output))
     }
 
     /// In tests, returns the change as a follower would decode it, so that [`Shared::verify`] checks the codec.
@@ -166,9 +216,8 @@ impl<S: Shard> Shared<S> {
     /// loads it.
     async fn commit(
         self: Arc<Self>,
-        Permit { region, write_lock: turn, guard, _slot }: Permit<S>,
-        tx: Tx<S>,
-        change: Option<S::Change>,
+        Permit { region, write_lock: turn, guard, _slot, acquired_at }: Permit<S>,
+        Prepared { tx, change, serial }: Prepared<S>,
         reply: oneshot::Sender<Result<()>>,
     ) {
         let limit = self.server.options.commit_timeout;
@@ -178,16 +227,19 @@ impl<S: Shard> Shared<S> {
             Ok(Err(panic)) => Err(Error::Unknown(panic.to_string())),
             Err(_) => Err(Error::Unknown(format!("the store did not confirm the commit within {limit:?}"))),
         };
-        match (&committed, change) {
-            (Ok(()), Some(change)) => region.apply(change),
-            (Ok(()), None) => {}
-            (Err(Error::Unknown(_)), _) => region.set_state(None),
-            (Err(error), _) => self.give_up_if_fenced(&region, error),
+        match &committed {
+            Ok(()) => {
+                region.replace_serial(serial);
+                region.queue.record(acquired_at.elapsed());
+                change.into_iter().for_each(|change| region.apply(change));
+            }
+            Err(Error::Unknown(_)) => region.discard_state(ReloadCause::UnknownOutcome),
+            Err(error) => self.give_up_if_fenced(&region, error),
         }
         drop(guard);
         self.verify(&region).await;
         let _ = reply.send(committed);
-        if region.with_state(|state| state.is_none()) {
+        if !region.has_state() {
             // The next request repeats a failed reload, or reports that the region was given up.
             let _ = self.reload(&region).await;
         }
@@ -198,7 +250,7 @@ impl<S: Shard> Shared<S> {
     async fn verify(&self, region: &Region<S>) {
         let Some(compare) = self.compare else { return };
         let Some(state) = region.state() else { return };
-        let Ok(loaded) = self.server.load(region.claim, &region.range).await else { return };
+        let Ok(loaded) = self.server.load(region.claim, &region.range, region.serial()).await else { return };
         if let Some(difference) = compare(&state, &loaded) {
             let _ = self.mismatch.set(format!(
                 "after a write, the state of region {} differs from the store. The Change must describe what the \

@@ -6,6 +6,7 @@
 //! curl 127.0.0.1:7002/accounts/ada
 //! curl 127.0.0.1:7003/accounts/ada?max_age_ms=5000                 a follower may answer
 //! curl 127.0.0.1:7003/ready                                        200 once this process's followers are warm
+//! curl 127.0.0.1:7003/metrics
 //! ```
 
 #[cfg(test)]
@@ -14,13 +15,10 @@ mod tests;
 use std::collections::HashMap;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
 use axum::extract::{Path, State};
 use axum::routing::{get, put};
-use datanode::MetaClient;
-use datanode::shard::{Codec, Error, KeyRange, Node, Result, Shard, Turn, http};
+use datanode::shard::{Codec, Error, KeyRange, Node, Process, Result, Shard, Turn, http};
 use datanode_postgres::{Postgres, Tx, in_range};
-use tokio::net::TcpListener;
 
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS accounts (name text PRIMARY KEY, place bytea NOT NULL, balance bigint NOT NULL);
@@ -104,20 +102,23 @@ async fn get_balance(
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [id, addr, metasrv, database] = arguments.as_slice() else {
-        bail!("usage: accounts NODE_ID HOST:PORT METASRV[,METASRV...] POSTGRES_URL");
-    };
-    let client = MetaClient::datanode(metasrv.split(','), id.parse().context("NODE_ID must be a number")?)?;
-    let listener = TcpListener::bind(addr).await.with_context(|| format!("cannot listen on {addr}"))?;
-    let store = Postgres::connect(database, SCHEMA).await?;
-    let node = Node::<Accounts>::start(client, addr, store).await?;
+    let mut arguments: Vec<String> = std::env::args().collect();
+    // The short form is `accounts NODE_ID HOST:PORT METASRV POSTGRES_URL`. For the flags, run `accounts --help`.
+    if arguments.len() >= 5 && !arguments[1].starts_with('-') {
+        for (argument, flag) in arguments[1..].iter_mut().zip(["node-id", "addr", "metasrv", "database"]) {
+            *argument = format!("--{flag}={argument}");
+        }
+    }
+    let process = Process::from_args(arguments).await?;
+    let store = Postgres::connect(&process.database, SCHEMA).await?;
+    let (node, listener) = process.join::<Accounts>(store).await?;
 
     let routes = axum::Router::new()
         .route("/ready", get(http::ready))
+        .route("/metrics", get(http::metrics))
         .route("/accounts/{name}", get(get_balance))
         .route("/accounts/{name}/deposits/{id}", put(put_deposit));
     // Each request runs on the process that owns its account.
     let app = http::forward(routes, &node, "name").with_state(node.clone());
-    Ok(node.run(axum::serve(listener, app)).await?)
+    Ok(node.run(http::serve(listener, app)).await?)
 }

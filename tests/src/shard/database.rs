@@ -30,6 +30,11 @@ impl Database {
         self.server.url()
     }
 
+    /// Returns the server's `host:port`.
+    pub fn addr(&self) -> String {
+        format!("127.0.0.1:{}", self.port)
+    }
+
     /// Opens a connection as the superuser.
     pub async fn client(&self) -> Client {
         let connected = wait_for_io(tokio_postgres::connect(&self.url(), NoTls)).await;

@@ -3,4 +3,5 @@
 pub mod database;
 pub mod ledger;
 pub mod proxy;
+pub mod replication;
 pub mod service;

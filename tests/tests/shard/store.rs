@@ -136,7 +136,7 @@ async fn errors_name_their_cause_and_their_kind() {
     assert_says(Postgres::connect(&url_at(absent), "").await, &format!("127.0.0.1:{absent}"));
     assert_says(Postgres::connect(&format!("{}x", database.url()), "").await, "\"postgresx\" does not exist");
     assert_says(Postgres::connect(&database.url(), "CREATE TABEL").await, "schema script failed");
-    assert_says(store.raise(Claim::new(8, RegionId(1), Epoch(9), 1)).await, "DROP SCHEMA metasrv CASCADE");
+    assert_says(store.raise(Claim::new(8, RegionId(1), Epoch(9), 1)).await, "SELECT metasrv.reset()");
     assert_says(store.probe(8).await, "installation 0000000000000007");
 
     let duplicate = commit(&store, "INSERT INTO numbers VALUES (1), (1)").await;

@@ -7,9 +7,10 @@ use async_trait::async_trait;
 use datanode::shard::{ChangeLog, Claim, Error, KeyRange, LogEntry, LogHead, LogPage, LogPosition, Result};
 use datanode::{Epoch, RegionId};
 use tokio::sync::Semaphore;
+use tokio::time::timeout;
 use tokio_postgres::SimpleQueryRow;
 
-use super::{Postgres, claim_arguments, claimable};
+use super::{Postgres, claim_arguments, claimable, pool_share};
 use crate::error::statement_error;
 use crate::sql::{bytea, column, from_hex};
 use crate::{Options, Tx};
@@ -20,8 +21,17 @@ const PAGE_ENTRIES: u64 = 1_024;
 /// Size of the changes at which a page ends.
 const PAGE_BYTES: usize = 1 << 20;
 
+/// Time limit of each statement that begins a snapshot. The caller's limit is that of a whole load.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Largest number of logs that one sweep empties. The next sweep continues.
 const MAX_SWEPT_LOGS: usize = 1_024;
+
+/// Returns a statement that takes a row lock if `condition` holds, which writes to the WAL. The commit then waits for the disk and for synchronous standbys, and so proves that every
+/// commit that was visible before is durable. A commit becomes visible without that if its server process is terminated while it waits.
+fn await_durability(condition: &str) -> String {
+    format!("SELECT FROM metasrv.storage WHERE {condition} FOR KEY SHARE")
+}
 
 /// The limits of a store's logs, and of the connections that followers use.
 pub(super) struct LogLimits {
@@ -32,7 +42,7 @@ pub(super) struct LogLimits {
 }
 
 impl LogLimits {
-    /// Snapshots and queries each get a quarter of the pool, which leaves half of it to writers.
+    /// Snapshots and queries each get a quarter of the pool, like the loads of owners.
     pub fn new(options: &Options, pool_size: usize) -> Result<LogLimits> {
         let (entries, bytes) = (options.max_log_entries, options.max_log_bytes);
         if ![entries, bytes].iter().all(|limit| (1..=1 << 40).contains(limit)) {
@@ -40,7 +50,7 @@ impl LogLimits {
                 "max_log_entries and max_log_bytes must be between 1 and 2^40, not {entries} and {bytes}"
             )));
         }
-        let share = (pool_size / 4).max(1);
+        let share = pool_share(pool_size);
         Ok(LogLimits {
             size_arguments: format!("{entries}, {bytes}"),
             snapshots: Arc::new(Semaphore::new(share)),
@@ -76,7 +86,7 @@ impl ChangeLog<Tx> for Postgres {
 
     fn append(&self, tx: &mut Tx, change: Option<Vec<u8>>) {
         let change = change.map_or_else(|| "NULL".to_owned(), |change| bytea(&change));
-        tx.append_on_commit(&format!("{change}, {}", self.0.log.size_arguments));
+        tx.append = Some(format!("{change}, {}", self.0.log.size_arguments));
     }
 
     async fn tail(&self, region: RegionId, time: Duration) -> Result<()> {
@@ -87,11 +97,22 @@ impl ChangeLog<Tx> for Postgres {
     async fn begin_snapshot(&self, region: RegionId) -> Result<(Tx, LogPage)> {
         let permit = Arc::clone(&self.0.log.snapshots).acquire_owned().await.map_err(Error::failed)?;
         let lease = self.0.transactions.get().await?;
-        let sql = format!("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {}", select_head(region));
-        let rows = lease.batch(&sql).await.map_err(|error| statement_error(&error))?;
-        let backend_pid = column(rows.first().ok_or_else(on_standby)?, 11)?;
-        let tx = Tx::new(lease, region, backend_pid, Arc::clone(&self.0.statements));
-        Ok((tx.with_permit(permit), parse_page(&rows)?))
+        let sql = format!(
+            "BEGIN ISOLATION LEVEL REPEATABLE READ; {}; SET TRANSACTION READ ONLY",
+            select_head(region)
+        );
+        let late =
+            |_| Error::Retry(format!("PostgreSQL did not begin a snapshot within {SNAPSHOT_TIMEOUT:?}"));
+        let rows = timeout(SNAPSHOT_TIMEOUT, lease.batch(&sql)).await.map_err(late)?;
+        let rows = rows.map_err(|error| statement_error(&error))?;
+        let backend_pid = column(rows.first().ok_or_else(no_head)?, 11)?;
+        let mut tx = self.new_tx(lease, region, backend_pid);
+        tx.permit = Some(permit);
+        // The snapshot may hold the last free connection. After a failover in between, the follower finds a gap in the log.
+        timeout(SNAPSHOT_TIMEOUT, self.unblocked_pool().run(&await_durability("true")))
+            .await
+            .map_err(late)??;
+        Ok((tx, parse_page(&rows)?))
     }
 
     async fn read_log(&self, region: RegionId, after: Option<u64>) -> Result<LogPage> {
@@ -126,36 +147,43 @@ fn is_true(rows: &[SimpleQueryRow]) -> Result<bool> {
     Ok(rows.first().map(|row| column::<char>(row, 0)).transpose()? == Some('t'))
 }
 
-/// Returns a query for one row with the region's epoch and log. A standby may lag, so it returns no row.
+/// Returns a query for one row with the region's epoch and log. It fails on a standby, which may lag.
 fn select_head(region: RegionId) -> String {
     format!(
         "SELECT coalesce(regions.epoch, 0), keyspace_id, hashed, encode(start_place, 'hex'), encode(end_place, 'hex'),
-             tailed_until IS NOT NULL, last_index, stamp, inherited_epoch, inherited_index, inherited_stamp, pg_backend_pid()
-         FROM (SELECT WHERE NOT pg_is_in_recovery()) primary_server LEFT JOIN metasrv.regions ON id = {}
+             tailed_until IS NOT NULL, last_index, stamp, inherited_epoch, inherited_index, inherited_stamp, pg_backend_pid(),
+             (SELECT CASE WHEN previous_epoch = inherited_epoch THEN previous_number
+                 ELSE greatest(metasrv.signed_serial(serials, inherited_epoch, serials.owner), 0) END
+              FROM metasrv.serials WHERE serials.region = id)
+         FROM (SELECT WHERE metasrv.require_primary()) primary_server LEFT JOIN metasrv.regions ON id = {}
          LEFT JOIN metasrv.logs ON region = id AND logs.epoch = regions.epoch",
         region.0.cast_signed()
     )
 }
 
+/// Returns statements that select a page of entries, and wait until it is durable unless it is empty.
 fn select_entries(region: RegionId, after: u64) -> String {
-    format!(
-        "SELECT index, stamp, previous_stamp, encode(change, 'hex') FROM (
-             SELECT *, sum(octet_length(change)) OVER (ORDER BY index) - octet_length(change) AS bytes_before
-             FROM metasrv.changes WHERE region = {} AND index > {after} AND index <= {} AND NOT pg_is_in_recovery()
-         ) page WHERE bytes_before < {PAGE_BYTES} ORDER BY index",
+    let entries = format!(
+        "FROM metasrv.changes WHERE region = {} AND index > {after} AND index <= {}",
         region.0.cast_signed(),
         after.saturating_add(PAGE_ENTRIES)
+    );
+    format!(
+        "SELECT index, stamp, previous_stamp, encode(change, 'hex') FROM (
+             SELECT *, sum(octet_length(change)) OVER (ORDER BY index) - octet_length(change) AS bytes_before {entries}
+         ) page WHERE bytes_before < {PAGE_BYTES} ORDER BY index; {}",
+        await_durability(&format!("EXISTS (SELECT {entries})"))
     )
 }
 
-fn on_standby() -> Error {
-    Error::Retry("the PostgreSQL server is a standby; connect to the primary".to_owned())
+fn no_head() -> Error {
+    Error::failed("the query for a region's log returned no row")
 }
 
 /// Parses the row of [`select_head`], followed by those of [`select_entries`].
 fn parse_page(rows: &[SimpleQueryRow]) -> Result<LogPage> {
-    let (head, entries) = rows.split_first().ok_or_else(on_standby)?;
-    let entries = entries.iter().map(|row| {
+    let (head, entries) = rows.split_first().ok_or_else(no_head)?;
+    let entries = entries.iter().filter(|row| !row.is_empty()).map(|row| {
         let position = parse_position(row, 0)?;
         let previous =
             LogPosition::new(position.index.saturating_sub(1), column::<i64>(row, 2)?.cast_unsigned());
@@ -177,7 +205,9 @@ fn parse_head(row: &SimpleQueryRow) -> Result<LogHead> {
         Some(_) => Some((Epoch(column(row, 8)?), parse_position(row, 9)?)),
         None => None,
     };
-    Ok(LogHead::new(range, end, inherited))
+    let mut head = LogHead::new(range, end, inherited);
+    head.inherited_serial = row.get(12).map_or(Ok(0), |_| column(row, 12))?;
+    Ok(head)
 }
 
 /// Parses an index, and the stamp in the next column.

@@ -14,17 +14,17 @@ use crate::shard::{ChangeLog, Claim, Error, KeyRange, LogHead, LogPosition, Resu
 const TAIL_TIME: Duration = Duration::from_secs(600);
 
 /// Why a check failed: the expected behavior, and the observed one.
-struct Breach(&'static str, String);
+pub(super) struct Breach(&'static str, String);
 
 impl From<Error> for Breach {
     fn from(error: Error) -> Breach {
-        Breach("each call to the change log succeeds", format!("a call failed: {error}"))
+        Breach("each call to the store succeeds", format!("a call failed: {error}"))
     }
 }
 
-type Checked<T = ()> = Result<T, Breach>;
+pub(super) type Checked<T = ()> = Result<T, Breach>;
 
-fn expect<T: PartialEq + std::fmt::Debug>(expected: &'static str, found: T, wanted: T) -> Checked {
+pub(super) fn expect<T: PartialEq + std::fmt::Debug>(expected: &'static str, found: T, wanted: T) -> Checked {
     if found == wanted {
         Ok(())
     } else {
@@ -47,14 +47,22 @@ pub(super) async fn test<St: TestedStore>(
         trial().unlogged_owner_and_new_range().await?;
         trial().expiry().await
     };
-    let late =
-        |_| Err(Breach("no call to the change log hangs", format!("the checks took {:?}", options.limit)));
+    report(checks, "ChangeLog", options).await
+}
+
+/// Runs the checks of the optional trait `name` within the test's time limit.
+pub(super) async fn report(
+    checks: impl Future<Output = Checked>,
+    name: &str,
+    options: TestOptions,
+) -> Result<(), Violation> {
+    let late = |_| Err(Breach("no call to the store hangs", format!("the checks took {:?}", options.limit)));
     timeout(options.limit, Box::pin(checks)).await.unwrap_or_else(late).map_err(
         |Breach(expected, happened)| Violation {
             case: Case::NextOpen,
             expected: expected.to_owned(),
             happened,
-            advice: "See the documentation of `shard::ChangeLog`.".to_owned(),
+            advice: format!("See the documentation of `shard::{name}`."),
         },
     )
 }

@@ -3,6 +3,8 @@
 //! Fields and variants are stored by name. With a positional format, a node of another version could decode a
 //! change as a different one.
 
+mod scalars;
+
 use serde::de::DeserializeOwned;
 use serde::de::value::Error as CheckError;
 use serde::ser::{self, Error as _, Serialize, Serializer};
@@ -14,8 +16,18 @@ pub(super) fn encode<C: Serialize>(change: &C) -> Result<Vec<u8>> {
     rmp_serde::to_vec_named(change).map_err(Error::failed)
 }
 
-pub(super) fn decode<C: DeserializeOwned>(bytes: &[u8]) -> Result<C> {
-    rmp_serde::from_slice(bytes).map_err(Error::failed)
+/// Decodes a change, and fails if that drops any part of it. serde ignores unknown fields by default, so the change
+/// is encoded again and compared. That also covers flattened fields and untagged enums.
+pub(super) fn decode<C: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<C> {
+    let change = rmp_serde::from_slice(bytes).map_err(Error::failed)?;
+    let understood = rmp_serde::to_vec_named(&change).map_err(Error::failed)?;
+    if understood == bytes || scalars::contains_all(&understood, bytes).map_err(Error::failed)? {
+        Ok(change)
+    } else {
+        Err(Error::failed(
+            "the change has a field that this version of the service ignores; finish the upgrade",
+        ))
+    }
 }
 
 /// A serializer that returns whether a value is encoded as nil. It fails on a `Some` around such a value,
@@ -111,7 +123,7 @@ check_members!(SerializeStructVariant: serialize_field(&'static str));
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use std::collections::{BTreeMap, HashSet};
 
     use serde::{Deserialize, Serialize};
 
@@ -159,7 +171,7 @@ mod tests {
 
     #[test]
     fn another_version_decodes_by_name_or_fails() {
-        #[derive(Deserialize, PartialEq, Debug)]
+        #[derive(Serialize, Deserialize, PartialEq, Debug)]
         enum Other {
             Added,
             Clear,
@@ -169,6 +181,35 @@ mod tests {
         assert_eq!(convert(Change::Clear), Ok(Other::Clear));
         assert!(convert(Change::Values(Vec::new())).is_err());
         assert!(convert(Change::Numbers(1, 2, 3.0, 4.0)).is_err());
+    }
+
+    #[test]
+    fn a_field_that_would_be_ignored_fails_the_decoding() {
+        #[derive(Serialize, Deserialize, Default, PartialEq, Debug)]
+        struct Old {
+            seat: i32,
+            tags: HashSet<u32>,
+        }
+        #[derive(Serialize, Deserialize, Default, PartialEq, Debug)]
+        struct New {
+            tags: HashSet<u32>,
+            seat: i32,
+            companion: Option<i32>,
+        }
+        #[derive(Serialize, Deserialize, PartialEq, Debug)]
+        #[serde(tag = "type")]
+        enum Tagged<T> {
+            Taken(T),
+        }
+        let old = Old { seat: 1, tags: (0..100).collect() };
+        let new = New { companion: Some(2), ..New::default() };
+        assert!(decode::<Old>(&encode(&new).unwrap()).is_err());
+        assert!(decode::<Vec<Tagged<Old>>>(&encode(&vec![Tagged::Taken(new)]).unwrap()).is_err());
+
+        // Another order, and a field that the writer did not have, lose nothing.
+        let bytes = encode(&old).unwrap();
+        assert_eq!(decode::<New>(&bytes).unwrap().tags, old.tags);
+        assert_eq!(decode::<Old>(&bytes), Ok(old));
     }
 
     /// Nodes of different versions of this crate share one log, so these bytes must not change.

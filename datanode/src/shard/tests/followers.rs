@@ -249,6 +249,16 @@ async fn writes_of_an_owner_that_does_not_log_are_not_missed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_region_migrates_to_a_follower_that_has_failed() {
+    let store = Memory::with_log();
+    let trio = Trio::start_on([store.without_log(), store.connect(), store.connect()]).await;
+    trio.write(1, "a", 1).await;
+    assert!(trio.metasrv.add_follower(trio.region, 2).await.is_err());
+    trio.metasrv.move_region(trio.region, 2).await.unwrap();
+    assert_eq!(count(&trio.nodes[1], "a").await, Ok(1));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_follower_notices_a_restore_although_the_indexes_match() {
     for writes_after_restore in [0, 1, 2] {
         let trio = Trio::followed().await;

@@ -1,0 +1,137 @@
+//! [`PeerClient`]: sends requests to other nodes, in plaintext or with the cluster's mutual TLS.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::OnceLock;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::Uri;
+use axum::response::Response;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use hyper::rt::{Read, ReadBufCursor, Write};
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::{Connect, Connected, Connection, HttpConnector};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tokio::time::timeout;
+use tonic::codegen::Service;
+
+use crate::shard::{Error, Result};
+use crate::tls::{self, ClientTls};
+
+/// The protocol that nodes offer each other through ALPN.
+pub(super) const PROTOCOL: &[u8] = b"http/1.1";
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Time limit for connecting, together with the TLS handshake.
+const TLS_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_IDLE_CONNECTIONS_PER_NODE: usize = 256;
+
+pub(super) struct PeerClient {
+    plain: Client<HttpConnector, Body>,
+    /// The TLS settings with which the node connects to metasrv.
+    tls: Option<ClientTls>,
+    /// Created at the first request to a node with TLS, so that unreadable files fail only that request.
+    secure: OnceLock<Client<TlsConnector, Body>>,
+}
+
+impl PeerClient {
+    pub fn new(tls: Option<&ClientTls>) -> PeerClient {
+        let mut connector = HttpConnector::new();
+        connector.set_nodelay(true);
+        connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
+        PeerClient { plain: pooled(connector), tls: tls.cloned(), secure: OnceLock::new() }
+    }
+
+    fn secure(&self, addr: &str) -> Result<&Client<TlsConnector, Body>> {
+        if let Some(client) = self.secure.get() {
+            return Ok(client);
+        }
+        let unusable = |why: &str| Error::Retry(format!("the node at {addr} expects TLS, but {why}"));
+        let tls = self.tls.as_ref().ok_or_else(|| unusable("this node has no TLS settings"))?;
+        let tls = tls.offering(PROTOCOL).map_err(|error| unusable(&error.to_string()))?;
+        Ok(self.secure.get_or_init(|| pooled(TlsConnector(tls::client::Connector(tls)))))
+    }
+
+    /// Sends a request to `addr`. The error is [`Error::Retry`] only if the request was not sent.
+    pub async fn send(&self, addr: &str, has_tls: bool, mut request: Request) -> Result<Response> {
+        let (scheme, path) = (if has_tls { "https" } else { "http" }, request.uri().path_and_query());
+        let target = format!("{scheme}://{addr}{}", path.map_or("/", |path| path.as_str()));
+        *request.uri_mut() = target
+            .parse()
+            .map_err(|error| Error::Retry(format!("{addr} is not a valid HTTP address: {error}")))?;
+        let sent = if has_tls { self.secure(addr)?.request(request) } else { self.plain.request(request) };
+        let response = sent.await.map_err(|error| {
+            let causes =
+                std::iter::successors(Some(&error as &dyn std::error::Error), |&cause| cause.source());
+            let why = format!("the request to {addr} failed: {}", causes.last().unwrap_or(&error));
+            if error.is_connect() { Error::Retry(why) } else { Error::Unknown(why) }
+        })?;
+        Ok(response.map(Body::new))
+    }
+}
+
+fn pooled<C: Connect + Clone>(connector: C) -> Client<C, Body> {
+    Client::builder(TokioExecutor::new())
+        .pool_timer(TokioTimer::new())
+        .pool_idle_timeout(IDLE_TIMEOUT)
+        .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS_PER_NODE)
+        .build(connector)
+}
+
+#[derive(Clone)]
+struct TlsConnector(tls::client::Connector);
+
+impl Service<Uri> for TlsConnector {
+    type Response = TlsConnection;
+    type Error = io::Error;
+    type Future = BoxFuture<'static, io::Result<TlsConnection>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.0.poll_ready(context)
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let connect = timeout(TLS_CONNECT_TIMEOUT, self.0.call(uri));
+        async { Ok(TlsConnection(TokioIo::new(Box::new(connect.await??.into_inner())))) }.boxed()
+    }
+}
+
+/// A TLS stream with the trait [`Connection`], which hyper's client requires.
+struct TlsConnection(TokioIo<tls::dial::Connection>);
+
+impl Connection for TlsConnection {
+    fn connected(&self) -> Connected {
+        Connected::new()
+    }
+}
+
+impl Read for TlsConnection {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: ReadBufCursor<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_read(cx, buffer)
+    }
+}
+
+impl Write for TlsConnection {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,100 @@
+//! Rewrites the headers of a forwarded message, as section 7.6 of RFC 9110 requires of a gateway.
+
+use std::net::{IpAddr, SocketAddr};
+
+use axum::extract::{ConnectInfo, OriginalUri, Request};
+use axum::http::header::{CONNECTION, COOKIE, FORWARDED, HOST, MAX_FORWARDS, UPGRADE, VIA};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Version};
+use axum::response::Response;
+
+/// The id of the node that forwarded a request.
+const FORWARDED_BY: &str = "metasrv-forwarded";
+
+/// Headers that describe one connection, even if `Connection` does not name them.
+const HOP_BY_HOP: [&str; 7] =
+    ["connection", "expect", "keep-alive", "proxy-connection", "te", "transfer-encoding", "upgrade"];
+
+/// Returns the members of a comma-separated list, which may span several lines.
+fn members(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+    let lines = headers.get_all(name).into_iter().filter_map(|line| line.to_str().ok());
+    lines.flat_map(|line| line.split(',')).map(str::trim)
+}
+
+/// Returns whether another node has forwarded the request, which must then not be forwarded again.
+///
+/// [`FORWARDED_BY`] counts only together with the node's entry in `Via`, because a caller may have copied it from
+/// another request. Nodes of earlier versions send no `Via`, so their requests may take a second hop.
+pub(super) fn is_forwarded(headers: &HeaderMap) -> bool {
+    let Some(node_id) = headers.get(FORWARDED_BY).and_then(|id| id.to_str().ok()) else { return false };
+    members(headers, VIA).any(|hop| hop.split_once(" metasrv-").is_some_and(|(_, id)| id == node_id))
+}
+
+pub(super) fn wants_upgrade(headers: &HeaderMap) -> bool {
+    headers.contains_key(UPGRADE) && members(headers, CONNECTION).any(|it| it.eq_ignore_ascii_case("upgrade"))
+}
+
+/// Decrements the `Max-Forwards` of a TRACE or OPTIONS request. Returns false if it must not be forwarded.
+pub(super) fn count_hop(request: &mut Request) -> bool {
+    let is_counted = [Method::TRACE, Method::OPTIONS].contains(request.method());
+    let limit = request.headers().get(MAX_FORWARDS).and_then(|hops| hops.to_str().ok()?.parse::<u64>().ok());
+    let Some(limit) = limit.filter(|_| is_counted) else { return true };
+    request.headers_mut().insert(MAX_FORWARDS, limit.saturating_sub(1).into());
+    limit > 0
+}
+
+/// Turns a received request into the one for the owner.
+pub(super) fn prepare_request(request: &mut Request, node_id: u64, is_upgrade: bool) {
+    let mut extensions = std::mem::take(request.extensions_mut());
+    // A nested router has removed its prefix from the URI.
+    if let Some(OriginalUri(uri)) = extensions.remove() {
+        *request.uri_mut() = uri;
+    }
+    let version = std::mem::replace(request.version_mut(), Version::HTTP_11);
+    let authority = request.uri().authority().and_then(|it| HeaderValue::from_str(it.as_str()).ok());
+    let headers = request.headers_mut();
+    pass_on(headers, version, node_id, is_upgrade);
+    // HTTP/2 has the host in the URI, and may split cookies into several lines.
+    headers.extend(authority.map(|host| (HOST, host)));
+    let cookies: Vec<&[u8]> = headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
+    if let (2.., Ok(joined)) = (cookies.len(), HeaderValue::from_bytes(&cookies.join(&b"; "[..]))) {
+        headers.insert(COOKIE, joined);
+    }
+    let client = match extensions.get::<ConnectInfo<SocketAddr>>().map(|info| info.0.ip().to_canonical()) {
+        Some(IpAddr::V4(ip)) => format!("for={ip}"),
+        Some(IpAddr::V6(ip)) => format!("for=\"[{ip}]\""),
+        None => "for=unknown".to_owned(),
+    };
+    append(headers, FORWARDED, client);
+    headers.insert(FORWARDED_BY, HeaderValue::from(node_id));
+}
+
+/// Turns the owner's response into the one for the client.
+pub(super) fn prepare_response(response: &mut Response, node_id: u64, is_upgrade: bool) {
+    let version = std::mem::replace(response.version_mut(), Version::HTTP_11);
+    pass_on(response.headers_mut(), version, node_id, is_upgrade);
+}
+
+/// Removes the headers of the previous connection, and adds this node to `Via`.
+fn pass_on(headers: &mut HeaderMap, received_as: Version, node_id: u64, is_upgrade: bool) {
+    let protocols: Vec<HeaderValue> = headers.get_all(UPGRADE).iter().cloned().collect();
+    let named: Vec<String> = members(headers, CONNECTION).map(str::to_owned).collect();
+    for name in named.iter().map(String::as_str).chain(HOP_BY_HOP) {
+        headers.remove(name);
+    }
+    if is_upgrade {
+        headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+        protocols.into_iter().for_each(|protocol| _ = headers.append(UPGRADE, protocol));
+    }
+    let version = match received_as {
+        Version::HTTP_10 => "1.0",
+        Version::HTTP_2 => "2",
+        _ => "1.1",
+    };
+    append(headers, VIA, format!("{version} metasrv-{node_id}"));
+}
+
+fn append(headers: &mut HeaderMap, name: HeaderName, value: String) {
+    if let Ok(value) = HeaderValue::try_from(value) {
+        headers.append(name, value);
+    }
+}

@@ -1,0 +1,102 @@
+//! [`Listener`] and [`serve`]: a node's HTTP port, in plaintext or with the cluster's TLS.
+
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::RawFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use axum::serve::ListenerExt as _;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tokio_stream::StreamExt as _;
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::client::PROTOCOL;
+use crate::shard::{Error, Result};
+use crate::tls::incoming::{Incoming, ListenerOptions, Unserved, incoming};
+use crate::tls::{Clients, ServerTls, TlsFiles};
+
+/// A port for [`serve`]. `Process` creates one from the standard settings.
+pub struct Listener {
+    tcp: TcpListener,
+    tls: Option<ServerTls>,
+}
+
+impl std::fmt::Debug for Listener {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Listener").field("tcp", &self.tcp).field("has_tls", &self.has_tls()).finish()
+    }
+}
+
+impl Listener {
+    /// Returns a port without TLS.
+    pub fn plain(tcp: TcpListener) -> Listener {
+        Listener { tcp, tls: None }
+    }
+
+    /// Returns a port with TLS 1.3, which reloads `files` when they change. Set `info.port_has_tls` in the node's
+    /// [options](crate::shard::NodeOptions), or other nodes forward to it in plaintext.
+    ///
+    /// # Errors
+    /// The files cannot be read, or include no certificate of this node.
+    pub fn with_tls(tcp: TcpListener, files: TlsFiles, clients: Clients) -> Result<Listener> {
+        Ok(Listener { tcp, tls: Some(ServerTls::new(files, clients, PROTOCOL).map_err(Error::failed)?) })
+    }
+
+    /// Returns whether the port expects TLS.
+    pub fn has_tls(&self) -> bool {
+        self.tls.is_some()
+    }
+}
+
+/// Serves `app` until the future is dropped. Handlers can extract `ConnectInfo<SocketAddr>`.
+///
+/// # Errors
+/// As for `axum::serve`.
+pub async fn serve(listener: Listener, app: axum::Router) -> io::Result<()> {
+    let service = app.into_make_service_with_connect_info::<SocketAddr>();
+    let Listener { tcp, tls } = listener;
+    if tls.is_none() {
+        // Setting the option fails only on a connection that is already closed.
+        return axum::serve(tcp.tap_io(|stream| _ = stream.set_nodelay(true)), service).await;
+    }
+    let (addr, refusals) = (tcp.local_addr()?, AtomicU64::new(0));
+    let told = Arc::new(move |why: Unserved, peer: &str, error: &str| {
+        // The leader's probes end in the handshake, and spare connections stay silent.
+        if !matches!(why, Unserved::Silent | Unserved::Handshake("handshake")) {
+            let count = refusals.fetch_add(1, Ordering::Relaxed) + 1;
+            if count.is_power_of_two() {
+                tracing::warn!(peer, error, count, "refused a connection to the node's TLS port");
+            }
+        }
+    });
+    let (connections, accept) = incoming(tcp, ListenerOptions { tls, highest: RawFd::MAX, told });
+    let mut task = JoinSet::new();
+    task.spawn(accept);
+    // axum provides `ConnectInfo<SocketAddr>` for any listener that is wrapped by `tap_io`.
+    axum::serve(TlsListener { connections, addr }.tap_io(|_| ()), service).await
+}
+
+struct TlsListener {
+    connections: ReceiverStream<io::Result<Incoming>>,
+    addr: SocketAddr,
+}
+
+impl axum::serve::Listener for TlsListener {
+    type Io = Incoming;
+    type Addr = SocketAddr;
+
+    async fn accept(&mut self) -> (Incoming, SocketAddr) {
+        while let Some(connection) = self.connections.next().await {
+            if let Ok((addr, connection)) = connection.and_then(|it| Ok((it.peer_addr()?, it))) {
+                return (connection, addr);
+            }
+        }
+        std::future::pending().await
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok(self.addr)
+    }
+}
