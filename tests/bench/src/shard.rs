@@ -27,11 +27,26 @@ const ACCOUNTS: u32 = 10_000;
 
 /// The deposit without a cached balance. The control has a schema of its own, with the same tables.
 const ADD: &str = "INSERT INTO accounts VALUES ($1, $2, 1) ON CONFLICT (name) DO UPDATE SET balance = accounts.balance + 1 RETURNING balance";
+
+/// The same deposit as one statement, which commits by itself.
+const ONE_STATEMENT: &str = "WITH recorded AS (INSERT INTO deposits VALUES ($1, $3, 1) ON CONFLICT DO NOTHING RETURNING amount) \
+    INSERT INTO accounts SELECT $1, $2, amount FROM recorded \
+    ON CONFLICT (name) DO UPDATE SET balance = accounts.balance + 1 RETURNING balance";
+
+/// Makes each write take 40 ms, so that a region's capacity does not depend on the processor.
+const SLOW_WRITES: &str = "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.04); RETURN NEW; END';
+    CREATE TRIGGER slow AFTER UPDATE ON accounts FOR EACH ROW EXECUTE FUNCTION slow()";
+
+/// The account that gets all writes while its region is overloaded.
+const HOT_ACCOUNT: &str = "account-0";
+
 const SELECT: &str = "SELECT balance FROM plain.accounts WHERE name = $1";
 
 #[derive(Clone, Copy)]
 enum Operation {
     Write,
+    /// The layer's write, whose control is one statement instead of a transaction.
+    WriteInOneStatement,
     StrictRead,
     BoundedRead,
 }
@@ -41,6 +56,7 @@ struct Session {
     client: Client,
     record: Statement,
     add: Statement,
+    one_statement: Statement,
     select: Statement,
 }
 
@@ -56,7 +72,9 @@ impl Sides {
     async fn on_layer(&self, operation: Operation, name: &str) {
         let look = |state: &Ledger| state.balance(name);
         let balance = match operation {
-            Operation::Write => ledger::deposit(&self.node, name, &deposit_id()).await,
+            Operation::Write | Operation::WriteInOneStatement => {
+                ledger::deposit(&self.node, name, &deposit_id()).await
+            }
             Operation::StrictRead => self.node.read(name, look).await,
             Operation::BoundedRead => self.node.read_within(name, Duration::from_secs(1), look).await,
         };
@@ -71,6 +89,13 @@ impl Sides {
             session.client.execute(&session.record, &[&name, &deposit_id()]).await.expect("INSERT");
             let row = session.client.query_one(&session.add, &[&name, &&*place]).await;
             session.client.batch_execute("COMMIT").await.expect("COMMIT");
+            assert!(self.idle.0.try_send(session).is_ok());
+            row
+        } else if let Operation::WriteInOneStatement = operation {
+            let session = self.idle.1.recv_async().await.expect("the pool is open");
+            let place = metasrv_proto::key::place(name.as_bytes(), true);
+            let row =
+                session.client.query_one(&session.one_statement, &[&name, &&*place, &deposit_id()]).await;
             assert!(self.idle.0.try_send(session).is_ok());
             row
         } else {
@@ -102,6 +127,33 @@ impl Sides {
     }
 }
 
+/// Returns the commits per second of one client that writes to one account without a pause.
+async fn capacity(node: &Node<Ledger>, length: Duration) -> f64 {
+    let (began, mut commits) = (now(), 0);
+    while now().since(began) < length {
+        ledger::deposit(node, HOT_ACCOUNT, &deposit_id()).await.expect("the deposit succeeds");
+        commits += 1;
+    }
+    count(commits) / now().since(began).as_secs_f64()
+}
+
+/// Offers `rate` writes a second to one account, through the node's forwarding. Returns the commits per second during `length`, which
+/// begins after the queue has had the same time to fill.
+async fn goodput(node: &Node<Ledger>, rate: f64, length: Duration) -> f64 {
+    let (began, mut writes) = (now(), JoinSet::new());
+    let mut ticks = tokio::time::interval(Duration::from_secs_f64(1.0 / rate));
+    while now().since(began) < 2 * length {
+        ticks.tick().await;
+        let (node, id) = (node.clone(), deposit_id());
+        writes.spawn(async move {
+            let send = |_| async { Ok(ledger::deposit(&node, HOT_ACCOUNT, &id).await?) };
+            node.forward_idempotent(HOT_ACCOUNT, send).await.is_ok()
+                && (length..2 * length).contains(&now().since(began))
+        });
+    }
+    count(writes.join_all().await.into_iter().map(u64::from).sum()) / length.as_secs_f64()
+}
+
 fn deposit_id() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
@@ -122,10 +174,11 @@ async fn open_session(database: &Database) -> Arc<Session> {
     client.batch_execute("SET search_path = plain").await.expect("SET");
     let prepare = async |sql| client.prepare(sql).await.expect("valid SQL");
     let (record, add, select) = (prepare(RECORD).await, prepare(ADD).await, prepare(SELECT).await);
-    Arc::new(Session { client, record, add, select })
+    let one_statement = prepare(ONE_STATEMENT).await;
+    Arc::new(Session { client, record, add, one_statement, select })
 }
 
-/// Measures the three figures. Each is the median ratio of rounds that alternate between the two sides.
+/// Measures the figures. Each is the median ratio of rounds that alternate between the two sides.
 pub async fn run(figures: &mut Figures) {
     let (rounds, length) =
         if figures.of_a_quick_run { (1, Duration::from_millis(500)) } else { (5, Duration::from_secs(4)) };
@@ -168,6 +221,26 @@ pub async fn run(figures: &mut Figures) {
         let ratio = median(rates.iter().map(|(layer, plain)| layer / plain));
         judge(figures, &format!("{name}_vs_plain_sql"), ratio, "ratio", Goal::AtLeast(goal));
     }
+    let mut ratios = Vec::new();
+    for round in 1..=rounds {
+        let plain = sides.rate(Operation::WriteInOneStatement, false, length).await;
+        let layer = sides.rate(Operation::WriteInOneStatement, true, length).await;
+        println!("round {round}: {layer:.0} writes a second on the layer, {plain:.0} as one statement");
+        ratios.push((plain, layer / plain));
+    }
+    figures.add("shard_writes_one_statement_per_s", median(ratios.iter().map(|it| it.0)).round(), "1/s");
+    figures.add("shard_writes_vs_one_statement", median(ratios.iter().map(|it| it.1)), "ratio");
+
+    database.execute(SLOW_WRITES).await;
+    let mut ratios = Vec::new();
+    for round in 1..=rounds {
+        let capacity = capacity(&sides.node, length).await;
+        // A full round outlasts the time limit of a write, which is when a queue without admission control collapses.
+        let goodput = goodput(&sides.node, 5.0 * capacity, 2 * length).await;
+        println!("round {round}: {goodput:.1} commits a second under overload, {capacity:.1} for one client");
+        ratios.push(goodput / capacity);
+    }
+    judge(figures, "shard_goodput_at_5x_overload", median(ratios.into_iter()), "ratio", Goal::AtLeast(0.9));
     let surplus =
         "SELECT ((SELECT sum(balance - 1) FROM accounts) - (SELECT count(*) FROM deposits))::bigint";
     assert_eq!(database.number(surplus).await, 0, "a deposit was lost or doubled");

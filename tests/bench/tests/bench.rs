@@ -127,7 +127,12 @@ async fn regions_on_a_bucket_are_measured() {
 /// Goal: the shard layer is measured against plain SQL, and loses no deposit meanwhile.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_shard_layer_is_measured() {
-    let names =
-        ["shard_writes_vs_plain_sql", "shard_strict_reads_vs_plain_sql", "shard_bounded_reads_vs_plain_sql"];
+    let names = [
+        "shard_writes_vs_plain_sql",
+        "shard_strict_reads_vs_plain_sql",
+        "shard_bounded_reads_vs_plain_sql",
+        "shard_writes_vs_one_statement",
+        "shard_goodput_at_5x_overload",
+    ];
     figures_of("shard", names).await;
 }

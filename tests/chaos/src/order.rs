@@ -1,5 +1,7 @@
 //! The command line, and the faults, storages and rounds that it selects.
 
+use metasrv_tests::shard::replication::Standby;
+
 use crate::storage::StorageKind;
 
 /// The command line of `chaos`.
@@ -39,6 +41,9 @@ pub struct Options {
     /// For `mixed`: also inject the kinds of faults with these prefixes, such as `storage-`
     #[arg(long, value_delimiter = ',', value_name = "KINDS")]
     pub with: Vec<String>,
+    /// For `mixed` on PostgreSQL: the mode of the standby [default: each round runs with both]
+    #[arg(long)]
+    pub standby: Option<Standby>,
 }
 
 /// The size of a cluster.

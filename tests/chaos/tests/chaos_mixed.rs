@@ -251,6 +251,7 @@ fn a_run_fails_on_any_miss() {
         ),
         (with(Findings { not_linearizable: line(), ..findings() }), "a line"),
         (with(Findings { too_stale: line(), ..findings() }), "a line"),
+        (with(Findings { wrong_balances: line(), ..findings() }), "a line"),
         (with(Findings { in_metadata: line(), ..findings() }), "a line"),
         (with(Findings { problems: line(), ..findings() }), "a line"),
         (Totals { without_writer: line(), ..passing.clone() }, "a line"),
@@ -279,7 +280,13 @@ async fn a_short_round_passes_on_a_bucket() {
 /// Goal and method as above, with the shard layer on PostgreSQL.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_short_round_passes_on_postgres() {
-    run_short_round("postgres").await;
+    run_short_round("postgres --standby sync").await;
+}
+
+/// Goal: balances and deposits agree after failovers that lose writes. Method: the faults of the database beside splits and merges.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_short_round_passes_with_an_asynchronous_standby() {
+    run_short_round("postgres --standby async --only database-,split,merge").await;
 }
 
 async fn run_short_round(storage: &str) {

@@ -4,6 +4,7 @@
 //! Nothing here is asserted of times. What fails: a region that is read-only while it need not be, a region that moves, an
 //! admin call that fails with the client's own retries, an acknowledged put that is lost, a store that does not fit together.
 
+pub mod accounts;
 pub mod calls;
 pub mod followers;
 pub mod keep;

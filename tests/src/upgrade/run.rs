@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::calls::Calls;
 use super::load::{Load, Met, PROCESSES};
-use super::{followers, keyspaces, mixed, ranges, rolling};
+use super::{accounts, followers, keyspaces, mixed, ranges, rolling};
 use crate::binaries::Programs;
 use crate::cluster::Cluster;
 use crate::figures::Figures;
@@ -23,6 +23,7 @@ pub async fn run(old: &Programs, new: &Programs, figures: &mut Figures) {
         println!("region followers beside the old version");
         followers::run(old, new).await;
     }
+    accounts::run(old, new).await;
     println!("a leader of the old version, followers of the new one");
     tally.calls(&mixed::run(old, new).await);
     println!("a leader of the new version, followers of the old one");

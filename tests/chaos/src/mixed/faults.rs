@@ -20,7 +20,9 @@ use super::injector::{Attempt, COMMAND_TIMEOUT};
 use crate::workload::KEYSPACES;
 use crate::workload::registers::{PER_KEYSPACE, Register};
 use crate::world::MEMBERS;
-use crate::world::outage::Outage::{Cut, Kill, Partition, Pause, StorageHang};
+use crate::world::outage::Outage::{
+    Cut, Kill, Partition, Pause, Promotion, ReplicationStall, Silence, StorageHang, Switchover,
+};
 use crate::world::outage::Target;
 use crate::{REASON, text};
 
@@ -55,6 +57,8 @@ pub struct Lane {
     pub is_optional: bool,
     /// The faults hit the storage's server, which a directory does not have.
     pub needs_storage_server: bool,
+    /// The faults hit a primary and standby of PostgreSQL. The lane runs by default on that storage.
+    pub needs_standby: bool,
 }
 
 const LANE: Lane = Lane {
@@ -66,6 +70,7 @@ const LANE: Lane = Lane {
     is_sequence: false,
     is_optional: false,
     needs_storage_server: false,
+    needs_standby: false,
 };
 
 const RANGES: Lane = Lane {
@@ -151,6 +156,19 @@ pub static LANES: &[Lane] = &[
         hold_ms: 500..4_000,
         is_optional: true,
         needs_storage_server: true,
+        ..LANE
+    },
+    // The holds lie on both sides of the 4 s after which a node has abandoned a commit that waits for the standby.
+    Lane {
+        faults: &[
+            fault!("database-stall", |at| at.outage(Target::Storage, ReplicationStall).await),
+            fault!("database-promotion", |at| at.outage(Target::Storage, Promotion).await),
+            fault!("database-switchover", |at| at.outage(Target::Storage, Switchover).await),
+            fault!("database-silence", |at| at.outage(Target::Storage, Silence).await),
+        ],
+        gap_ms: 3_000..6_000,
+        hold_ms: 2_000..7_000,
+        needs_standby: true,
         ..LANE
     },
 ];

@@ -27,11 +27,18 @@ pub fn check_options(options: &Options) -> Result<(), String> {
     if has_flags && Mixed::select(&options.fault).is_empty() {
         return Err("--seed, --no-followers, --only and --with apply only to --fault mixed".to_owned());
     }
+    let is_postgres = options.storage == Some(StorageKind::Postgres);
+    if options.standby.is_some() && (!is_postgres || Mixed::select(&options.fault).is_empty()) {
+        return Err("--standby applies only to --fault mixed --storage postgres".to_owned());
+    }
     let all = schedule::kinds(&Options { only: vec![String::new()], ..Options::default() });
     for prefix in options.only.iter().chain(&options.with) {
         if !all.iter().any(|kind| kind.starts_with(prefix)) {
             return Err(format!("no kind of fault begins with {prefix:?}; there are {}", all.join(", ")));
         }
+    }
+    if !is_postgres && schedule::needs_standby(options) {
+        return Err("the faults that begin with database- need --storage postgres".to_owned());
     }
     let lanes = faults::LANES.iter().filter(|lane| lane.needs_storage_server);
     match lanes.flat_map(|lane| schedule::selected(lane, options)).map(|fault| fault.kind).next() {

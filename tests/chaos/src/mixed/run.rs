@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use metasrv_tests::figures::Figures;
+use metasrv_tests::shard::replication::Standby;
 use metasrv_tests::wait::{now, reach};
 
 use super::Mixed;
 use super::faults::end_drain;
 use super::injector::{Effect, inject};
-use super::schedule::{FULL_LENGTH, Schedule, kinds};
+use super::schedule::{FULL_LENGTH, Schedule, kinds, needs_standby};
 use crate::check::history::Counts;
 use crate::check::{Findings, verify};
 use crate::order::Order;
@@ -101,12 +102,19 @@ pub async fn run(order: &Order<Mixed>) -> (Figures, bool) {
     );
     flags.extend(options.only.iter().map(|kind| format!(" --only {kind}")));
     flags.extend(options.with.iter().map(|kind| format!(" --with {kind}")));
-    for round in 1..=rounds {
+    let standbys = match options.standby {
+        None if needs_standby(options) => vec![Some(Standby::Sync), Some(Standby::Async)],
+        chosen => vec![chosen],
+    };
+    for (round, standby) in
+        (1..=rounds).flat_map(|round| standbys.iter().map(move |standby| (round, *standby)))
+    {
         let seed = first_seed.wrapping_add(round as u64 - 1);
+        let mode = standby.map(|mode| format!(" --standby {mode:?}").to_lowercase()).unwrap_or_default();
         println!(
-            "mixed, round {round} of {rounds}; to repeat: make chaos FAULT=mixed ROUNDS=1 ARGS=\"--seed {seed} {flags}\""
+            "mixed, round {round} of {rounds}; to repeat: make chaos FAULT=mixed ROUNDS=1 ARGS=\"--seed {seed} {flags}{mode}\""
         );
-        if let Err(why) = run_round(order, seed, &mut totals).await {
+        if let Err(why) = run_round(order, seed, standby, &mut totals).await {
             println!("  {why}");
             totals.findings.problems.push(format!("seed {seed}: {why}"));
         }
@@ -124,6 +132,9 @@ pub async fn run(order: &Order<Mixed>) -> (Figures, bool) {
     figures.add("mixed_keys_not_linearizable", count(findings.not_linearizable.len()), "keys");
     figures.add("mixed_reads_too_stale", count(findings.too_stale.len()), "gets");
     figures.add("mixed_keys_without_writer", count(totals.without_writer.len()), "keys");
+    if order.storages[0] == StorageKind::Postgres {
+        figures.add("mixed_wrong_balances", count(findings.wrong_balances.len()), "keys");
+    }
     figures.add(
         "mixed_other_failures",
         count(findings.problems.len() + findings.in_metadata.len()),
@@ -136,10 +147,16 @@ pub async fn run(order: &Order<Mixed>) -> (Figures, bool) {
 }
 
 /// Runs the workload under a schedule, heals, probes every key, and checks the histories.
-async fn run_round(order: &Order<Mixed>, seed: u64, totals: &mut Totals) -> Result<(), String> {
+async fn run_round(
+    order: &Order<Mixed>,
+    seed: u64,
+    standby: Option<Standby>,
+    totals: &mut Totals,
+) -> Result<(), String> {
     let (options, storage, datanodes) = (&order.options, order.storages[0], order.scale().nodes);
     let setup = Setup {
         storage,
+        standby,
         datanodes,
         is_isolated: true,
         has_two_keyspaces: true,
@@ -188,6 +205,14 @@ async fn run_round(order: &Order<Mixed>, seed: u64, totals: &mut Totals) -> Resu
         "  {} faults; {changes} leader changes, {failed_over} regions failed over, {migrated} migrated",
         effects.len()
     );
+    if standby.is_some() {
+        let rewinds = events.iter().filter(|it| it.kind == "storage_rewound").count();
+        println!("  {rewinds} events storage_rewound");
+        problems.extend(
+            (rewinds > 0 && !world.may_lose_writes())
+                .then(|| "a node reported a rewind of the storage".to_owned()),
+        );
+    }
     if let Some(compactions) = world.storage.compactions() {
         println!("  {compactions} compactions");
         problems.extend((compactions == 0 && !options.quick).then(|| "no compaction ran".to_owned()));

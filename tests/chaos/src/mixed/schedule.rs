@@ -10,6 +10,7 @@ use rand::{Rng as _, SeedableRng as _};
 
 use super::faults::{Fault, LANES, Lane};
 use crate::order::Options;
+use crate::storage::StorageKind;
 use crate::workload::registers::REGISTERS;
 
 /// Length of a full round's schedule.
@@ -53,10 +54,14 @@ pub fn kinds(options: &Options) -> Vec<&'static str> {
 pub(super) fn selected(lane: &Lane, options: &Options) -> Vec<&'static Fault> {
     let is_named =
         |fault: &Fault| options.only.iter().chain(&options.with).any(|prefix| fault.kind.starts_with(prefix));
-    lane.faults
-        .iter()
-        .filter(|fault| is_named(fault) || (options.only.is_empty() && !lane.is_optional))
-        .collect()
+    let is_default =
+        !lane.is_optional && (!lane.needs_standby || options.storage == Some(StorageKind::Postgres));
+    lane.faults.iter().filter(|fault| is_named(fault) || (options.only.is_empty() && is_default)).collect()
+}
+
+/// Returns whether a selected fault needs a standby of the database.
+pub(super) fn needs_standby(options: &Options) -> bool {
+    LANES.iter().any(|lane| lane.needs_standby && !selected(lane, options).is_empty())
 }
 
 impl Schedule {

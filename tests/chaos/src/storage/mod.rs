@@ -12,6 +12,7 @@ use std::path::Path;
 use metasrv_tests::binaries::binary;
 use metasrv_tests::object::s3;
 use metasrv_tests::process::Process;
+use metasrv_tests::shard::replication::{Replicated, Standby};
 
 use crate::world::Setup;
 
@@ -32,6 +33,16 @@ pub trait Storage {
     /// Starts the server on its files.
     async fn restart(&mut self) -> Result<(), String> {
         Err("this storage has no server".to_owned())
+    }
+
+    /// Returns the primary and its standby, if the storage has one.
+    fn replicated(&mut self) -> Option<&mut Replicated> {
+        None
+    }
+
+    /// Returns one line for each key whose balance is not the sum of its deposits, if the datanodes keep balances.
+    async fn wrong_balances(&self) -> Result<Vec<String>, String> {
+        Ok(Vec::new())
     }
 
     /// Adds one pair for each of `numbers` to a region of the range keyspace, which must have no open copy. Every key begins with
@@ -70,11 +81,11 @@ impl StorageKind {
     }
 
     /// Starts an empty storage, with its files below `directory` if possible.
-    pub async fn start(self, directory: &Path) -> Result<Box<dyn Storage>, String> {
+    pub async fn start(self, directory: &Path, standby: Option<Standby>) -> Result<Box<dyn Storage>, String> {
         Ok(match self {
             StorageKind::Directory => Box::new(directory::Directory::create(directory)?),
             StorageKind::S3 => Box::new(bucket::Bucket::start(directory).await),
-            StorageKind::Postgres => Box::new(postgres::Postgres::start().await?),
+            StorageKind::Postgres => Box::new(postgres::Postgres::start(standby).await?),
         })
     }
 }

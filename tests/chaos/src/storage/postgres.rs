@@ -6,6 +6,7 @@ use datanode_postgres::testing::TestServer;
 use metasrv_tests::ports::free_port;
 use metasrv_tests::process::Process;
 use metasrv_tests::shard::database::Database;
+use metasrv_tests::shard::replication::{Replicated, Standby};
 use tokio::task::{block_in_place, spawn_blocking};
 
 use super::{Launch, Storage};
@@ -15,16 +16,36 @@ use crate::workload::KEYSPACES;
 /// Seven nodes use up to 16 connections each. A released proxy also delivers the connections that its node has abandoned.
 const SETTINGS: &str = "max_connections = 400";
 
-pub(super) struct Postgres(Database);
+pub(super) enum Postgres {
+    Single(Database),
+    Replicated(Box<Replicated>),
+}
 
 impl Postgres {
-    pub async fn start() -> Result<Postgres, String> {
+    pub async fn start(standby: Option<Standby>) -> Result<Postgres, String> {
+        if let Some(mode) = standby {
+            return Ok(Postgres::Replicated(Box::new(Replicated::start(mode, SETTINGS).await)));
+        }
         let port = free_port();
         // The start blocks for seconds, and other worlds may be starting on this task.
         let server =
             spawn_blocking(move || TestServer::start_with(Some(port), SETTINGS)).await.map_err(text)?;
         let server = server.map_err(|error| format!("PostgreSQL does not start: {error}"))?;
-        Ok(Postgres(Database { server, port }))
+        Ok(Postgres::Single(Database { server, port }))
+    }
+
+    fn primary(&self) -> &Database {
+        match self {
+            Postgres::Single(database) => database,
+            Postgres::Replicated(servers) => &servers.primary,
+        }
+    }
+
+    fn primary_server(&mut self) -> &mut TestServer {
+        match self {
+            Postgres::Single(database) => &mut database.server,
+            Postgres::Replicated(servers) => &mut servers.primary.server,
+        }
     }
 }
 
@@ -40,15 +61,35 @@ impl Storage for Postgres {
     }
 
     fn server(&self) -> Option<String> {
-        Some(format!("127.0.0.1:{}", self.0.port))
+        Some(self.primary().addr())
     }
 
     fn kill(&mut self) {
-        self.0.server.crash();
+        self.primary_server().crash();
     }
 
     async fn restart(&mut self) -> Result<(), String> {
-        block_in_place(|| self.0.server.restart()).map_err(text)
+        block_in_place(|| self.primary_server().restart()).map_err(text)
+    }
+
+    fn replicated(&mut self) -> Option<&mut Replicated> {
+        if let Postgres::Replicated(servers) = self { Some(servers) } else { None }
+    }
+
+    async fn wrong_balances(&self) -> Result<Vec<String>, String> {
+        let (client, mut wrong) = (self.primary().client().await, Vec::new());
+        let tables = client.query("SELECT name FROM metasrv.keyspaces", &[]).await.map_err(text)?;
+        for table in tables.iter().map(|row| row.get::<_, String>(0)) {
+            let sql = format!(
+                "SELECT format('key %s has the balance %s, and %s deposits', encode(key, 'escape'), balance, coalesce(deposits, 0))
+                 FROM {table} FULL JOIN (SELECT key, count(*) AS deposits FROM {table}_deposits GROUP BY key) sums USING (key)
+                 WHERE coalesce(balance, 0) <> coalesce(deposits, 0)"
+            );
+            wrong.extend(
+                client.query(&sql, &[]).await.map_err(text)?.iter().map(|row| row.get::<_, String>(0)),
+            );
+        }
+        Ok(wrong)
     }
 
     async fn fill(&self, _: u64, prefix: &str, numbers: Range<u64>) -> Result<(), String> {
@@ -59,7 +100,12 @@ impl Storage for Postgres {
         );
         // The server would otherwise vacuum and write the new rows during a measurement.
         for sql in [insert.as_str(), "VACUUM ANALYZE ranged", "CHECKPOINT"] {
-            self.0.client().await.batch_execute(sql).await.map_err(|error| format!("{sql}: {error:?}"))?;
+            self.primary()
+                .client()
+                .await
+                .batch_execute(sql)
+                .await
+                .map_err(|error| format!("{sql}: {error:?}"))?;
         }
         Ok(())
     }

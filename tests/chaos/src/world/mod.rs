@@ -18,6 +18,7 @@ use metasrv_tests::ports::free_port;
 use metasrv_tests::process::Process;
 use metasrv_tests::proxy::Proxy;
 use metasrv_tests::replica::Replica;
+use metasrv_tests::shard::replication::Standby;
 use metasrv_tests::wait::{now, reach};
 use tempfile::TempDir;
 
@@ -36,6 +37,8 @@ const EVENTS_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Setup {
     /// The storage that all datanodes share.
     pub storage: StorageKind,
+    /// Gives PostgreSQL a standby. The datanodes must have proxies, which stand for the database's name.
+    pub standby: Option<Standby>,
     /// Number of datanodes. Their ids count from 1.
     pub datanodes: u64,
     /// Runs [`MEMBERS`] etcd members and replicas instead of one, and gives each process a network namespace. Needs root.
@@ -105,7 +108,7 @@ impl World {
             (0..members).map(|index| network.place(&format!("{name}{index}"))).collect()
         };
         let (etcd_places, replica_places) = (places("etcd")?, places("metasrv")?);
-        let storage = setup.storage.start(directory.path()).await?;
+        let storage = setup.storage.start(directory.path(), setup.standby).await?;
         let etcd = Etcd::start_at(etcd_places.clone(), setup.etcd_arguments.clone(), directory.path()).await;
 
         let mut arguments = vec![format!("--etcd-endpoints={}", etcd.endpoints().join(","))];
@@ -195,6 +198,11 @@ impl World {
     /// Creates a place in the world's network for a part of the calling process.
     pub fn place(&mut self, name: &str) -> Result<Place, String> {
         self.network.place(name)
+    }
+
+    /// Returns whether a failover of the storage may lose acknowledged writes.
+    pub fn may_lose_writes(&self) -> bool {
+        self.setup.standby == Some(Standby::Async)
     }
 
     /// Returns the addresses of the replicas.

@@ -1,8 +1,11 @@
 //! The ways in which a part of a [`World`] can fail. Every run injects its faults with [`World::fail`] and [`World::heal`].
 
+use std::time::Duration;
+
 use metasrv_tests::place::Place;
 use metasrv_tests::process::Process;
 use metasrv_tests::proxy::Proxy;
+use metasrv_tests::shard::replication::Replicated;
 use metasrv_tests::wait::PATIENCE;
 use rustix::process::Signal;
 
@@ -52,7 +55,18 @@ pub enum Outage {
     Partition,
     /// A datanode's traffic to the storage is held, and delivered afterwards.
     StorageHang,
+    /// The open connections of all datanodes to the storage carry nothing. New connections work.
+    Silence,
+    /// The database's standby receives nothing, and catches up afterwards.
+    ReplicationStall,
+    /// The standby receives nothing. Then the primary crashes, and the standby is promoted.
+    Promotion,
+    /// At the end, the primary shuts down and returns as the standby of its standby. The database's name moves a second later.
+    Switchover,
 }
+
+/// Time for which the database's name still leads to the old primary after a switchover.
+const NAME_LAG: Duration = Duration::from_secs(1);
 
 impl World {
     /// Begins an outage.
@@ -71,6 +85,9 @@ impl World {
             }
             (Outage::Partition, _) => self.network.partition(self.place_of(target)?, &self.etcd_places)?,
             (Outage::StorageHang, _) => self.storage_proxy(target)?.hold(),
+            (Outage::Silence, _) => self.storage_proxies().for_each(Proxy::forget),
+            (Outage::ReplicationStall | Outage::Promotion, _) => self.replicated()?.link.hold(),
+            (Outage::Switchover, _) => {}
         }
         Ok(())
     }
@@ -88,6 +105,17 @@ impl World {
                 return Ok(self.network.heal(self.place_of(target)?)? > 0);
             }
             Outage::StorageHang => self.storage_proxy(target)?.release(),
+            Outage::Silence => self.storage_proxies().for_each(Proxy::release),
+            Outage::ReplicationStall => self.replicated()?.link.release(),
+            Outage::Promotion => {
+                self.replicated()?.fail_over().await;
+                self.move_storage_name();
+            }
+            Outage::Switchover => {
+                self.replicated()?.switch_over().await;
+                tokio::time::sleep(NAME_LAG).await;
+                self.move_storage_name();
+            }
         }
         Ok(true)
     }
@@ -167,6 +195,18 @@ impl World {
         let node = self.datanodes.iter().find(|node| Target::Datanode(node.id) == target);
         node.and_then(|node| node.storage_proxy.as_ref())
             .ok_or_else(|| format!("{target} has no proxy to the storage"))
+    }
+
+    fn storage_proxies(&self) -> impl Iterator<Item = &Proxy> {
+        self.datanodes.iter().filter_map(|node| node.storage_proxy.as_ref())
+    }
+
+    fn move_storage_name(&self) {
+        self.storage_proxies().for_each(|proxy| proxy.retarget(self.storage.server().unwrap_or_default()));
+    }
+
+    fn replicated(&mut self) -> Result<&mut Replicated, String> {
+        self.storage.replicated().ok_or_else(|| "the storage has no standby".to_owned())
     }
 
     fn index_of(&self, id: u64) -> Result<usize, String> {
