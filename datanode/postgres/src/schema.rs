@@ -128,7 +128,10 @@ async fn run_script(pool: &Pool, script: &str, deadline: Instant) -> Result<()> 
     while pool.run(&has_run).await?.is_empty() {
         let lease = pool.get().await?;
         match lease.batch(&format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {run}")).await {
-            Ok(_) => return Ok(lease.release()),
+            Ok(_) => {
+                lease.release();
+                break;
+            }
             Err(error) if error.code() != Some(&SqlState::LOCK_NOT_AVAILABLE) => {
                 return Err(statement_error(&error));
             }

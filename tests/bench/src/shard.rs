@@ -240,7 +240,7 @@ pub async fn run(figures: &mut Figures) {
         println!("round {round}: {goodput:.1} commits a second under overload, {capacity:.1} for one client");
         ratios.push(goodput / capacity);
     }
-    judge(figures, "shard_goodput_at_5x_overload", median(ratios.into_iter()), "ratio", Goal::AtLeast(0.9));
+    judge(figures, "shard_goodput_at_5x_overload", median(ratios), "ratio", Goal::AtLeast(0.9));
     let surplus =
         "SELECT ((SELECT sum(balance - 1) FROM accounts) - (SELECT count(*) FROM deposits))::bigint";
     assert_eq!(database.number(surplus).await, 0, "a deposit was lost or doubled");
