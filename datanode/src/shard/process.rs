@@ -115,12 +115,13 @@ impl Process {
             Some(_) => Ok(text),
             None => Err(format!("must be HOST:PORT, such as 127.0.0.1:{EXAMPLE_PORT}")),
         })?;
-        let advertised = |text| address::to_connect_to(text, EXAMPLE_PORT);
-        let addr = match settings.optional("advertise-addr", advertised)? {
-            Some(addr) => addr,
-            None => settings
-                .required("addr", |text| advertised(text).map_err(|why| why + ". Set --advertise-addr"))?,
-        };
+        let advertised =
+            settings.optional("advertise-addr", |text| address::to_connect_to(text, EXAMPLE_PORT))?;
+        // A wildcard address works among the processes of one machine.
+        if advertised.is_none() && address::to_connect_to(listen, EXAMPLE_PORT).is_err() {
+            tracing::warn!(addr = listen, "other machines cannot reach this address; set --advertise-addr");
+        }
+        let addr = advertised.unwrap_or_else(|| listen.to_owned());
         let linger = settings.required("linger", value::duration)?.max(Duration::from_millis(1));
         let mut options = NodeOptions { linger, ..NodeOptions::default() };
         (options.info.zone, options.info.host) = (settings.text("zone"), settings.text("host"));
@@ -243,7 +244,7 @@ mod tests {
         for (flags, variables, cause) in [
             ("", &[][..], "set --addr or DATANODE_ADDR"),
             (" --addr 7001", &[], "addr = \"7001\" (flag): must be HOST:PORT"),
-            (" --addr 0.0.0.0:7001", &[], "Set --advertise-addr"),
+            (" --addr a:1 --advertise-addr 0.0.0.0:7001", &[], "not a wildcard address"),
             (" --addr a:1 --tls-key k", &[], "tls-ca must be set"),
             (" --addr a:1 --tls-ca /absent", &[], "/absent"),
             (" --addr a:1 --tls-clients some", &[], "must be required, none or off"),
