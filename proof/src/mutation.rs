@@ -275,6 +275,7 @@ impl Mutation {
                 Slip::UpgradedBeforeCommit => MIGRATES,
                 Slip::PauseIsForGood => HANDED,
                 Slip::EvidenceFromAnswer | Slip::TermUnfenced => DEPOSED,
+                Slip::CountsFromBoot => UNPROVED,
                 Slip::AnswerCoversWhatIsNew | Slip::LeftOutTakesTheRest => SETS,
                 Slip::ReadsBeforeClaim
                 | Slip::AcksUnconfirmed

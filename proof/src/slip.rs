@@ -50,6 +50,7 @@ slips! {
     PauseIsForGood = "a migration's source that was told to pause never resumes on its own",
     EvidenceFromAnswer = "a leader counts its deadline from the arrival of etcd's responses",
     TermUnfenced = "the first transaction of a term does not check the election key",
+    CountsFromBoot = "a replica counts the time before its start as time in which its self-checks failed",
     AnswerCoversWhatIsNew = "a set renewal covers a region that was opened after the heartbeat was sent",
     LeftOutTakesTheRest = "a datanode applies a set renewal to a region that the renewal excludes",
     ReadsBeforeClaim = "a new writer loads the data before it claims its epoch in the storage",

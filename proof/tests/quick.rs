@@ -124,6 +124,7 @@ mod sampled {
             Mutation::Without(Rule::FencedCommitFirst),
             Mutation::Without(Rule::SplitRaisesEpoch),
             Mutation::With(Slip::WordOfChildCounts),
+            Mutation::With(Slip::CountsFromBoot),
         ] {
             let broken = mutation.search().broken;
             assert!(broken.is_some(), "{} breaks nothing", mutation.name());

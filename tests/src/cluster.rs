@@ -167,7 +167,7 @@ impl Builder {
             bucket: self.bucket,
             programs: self.programs,
         };
-        // A replica that wins before its first self-probe steps down as soon as a rival appears. So the first one starts alone.
+        // The first replica starts alone, so that it is the leader.
         cluster.start_replica(0);
         cluster.leader().await;
         for index in 1..cluster.replicas.len() {

@@ -67,7 +67,7 @@ impl Election {
             phase: Phase::Idle { retry_at: now },
             next_call_at: BootTime::MAX,
             back_off: BackOff::new(seed),
-            fitness: Fitness::new(timing.keep_alive_interval()),
+            fitness: Fitness::new(timing.keep_alive_interval(), now),
         }
     }
 

@@ -12,13 +12,16 @@ mod property;
 mod step;
 mod world;
 
+use metasrv_core_proof::time::BootTime;
 use stateright::Property;
 
 pub use step::Step;
+use world::Candidate;
 pub use world::{Broken, World};
 
-use crate::clock::Rate;
+use crate::clock::{NOW, Rate};
 use crate::model::{Bounded, Specification};
+use crate::slip::Slip;
 
 /// The limits of a search.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,7 +46,7 @@ pub struct Happens {
     pub leaves: bool,
     /// Responses to keep-alives and to reads of the election key may arrive out of order.
     pub overtaken: bool,
-    /// A candidate's self-checks (heartbeats to its own port) may fail for a while.
+    /// A candidate's self-checks (heartbeats to its own port) may fail for a while, or not have succeeded yet.
     pub unproved: bool,
 }
 
@@ -62,7 +65,14 @@ impl Specification for Bounds {
                 let _ = step::take(model, &mut world, step);
             }
         }
-        vec![world]
+        let mut worlds = vec![world.clone()];
+        if model.bounds.happens.unproved {
+            let started_at = if model.makes(Slip::CountsFromBoot) { BootTime::ZERO } else { NOW };
+            let [first, _] = &mut world.candidates;
+            *first = Candidate::alone(first.rate, started_at);
+            worlds.push(world);
+        }
+        worlds
     }
 
     fn steps(model: &Elections, world: &World, steps: &mut Vec<Step>) {

@@ -35,6 +35,9 @@ pub fn all(model: &Elections) -> Vec<Property<Elections>> {
         Property::always("what is renewed was earned", |_, world: &World| {
             world.broken != Some(Broken::NotEarned)
         }),
+        Property::always("the first self-check gets its time", |_, world: &World| {
+            world.broken != Some(Broken::NoTimeForCheck)
+        }),
         Property::sometimes("somebody leads", |_, world: &World| leading(world).next().is_some()),
     ];
     if !model.bounds.begun {

@@ -1,7 +1,9 @@
 //! The steps of the model. Steps are atomic, and a search may postpone any step forever.
 
 use metasrv_core_proof::election::seen::Stands;
-use metasrv_core_proof::election::{Attempt, Effect, Event, KeySeen, LeaseId, LeaseSeen, Leave, Vitals};
+use metasrv_core_proof::election::{
+    Attempt, Effect, Event, KeySeen, LeaseId, LeaseSeen, Leave, StepDown, Vitals,
+};
 use metasrv_core_proof::id::{Fence, Term};
 
 use super::Elections;
@@ -39,6 +41,7 @@ pub enum Step {
     IsDeposed,
     IsUnproved(u8),
     IsProved(u8),
+    SeesRival(u8),
 }
 
 /// The shortest sequence of steps that makes the first candidate the leader.
@@ -85,6 +88,7 @@ pub fn possible(model: &Elections, world: &World, steps: &mut Vec<Step>) {
         steps.extend(released.map(|lease| Step::Releases { of, lease }));
         if happens.unproved {
             steps.push(if candidate.proved { Step::IsUnproved(of) } else { Step::IsProved(of) });
+            steps.push(Step::SeesRival(of));
         }
     }
     steps.extend((1..=world.etcd.granted).map(Step::Expires));
@@ -213,8 +217,9 @@ pub fn take(model: &Elections, world: &mut World, step: Step) -> Option<()> {
         }
         Step::IsProved(of) => {
             let candidate = candidate_mut(world, of)?;
-            (candidate.proved, candidate.unproved) = (true, 0);
+            (candidate.proved, candidate.unproved, candidate.is_new) = (true, 0, false);
         }
+        Step::SeesRival(of) => candidate_mut(world, of)?.has_rivals = true,
     }
     Some(())
 }
@@ -254,8 +259,8 @@ fn happens(model: &Elections, world: &mut World, of: u8, event: Event) -> Option
     let mut election = candidate.election();
     let held = matches!(before.stands, Stands::Serving { until, .. } if NOW < until);
     let now = Then { held, unproved: candidate.unproved };
-    let proved_at = candidate.proved.then_some(NOW);
-    let mut effects = election.step(NOW, Event::Vitals(Vitals { proved_at, rivals: Some(true) }));
+    let vitals = Vitals { proved_at: candidate.proved.then_some(NOW), rivals: Some(candidate.has_rivals) };
+    let mut effects = election.step(NOW, Event::Vitals(vitals));
     effects.extend(election.step(NOW, event));
     candidate.seen = election.seen();
     if candidate.seen.attempt != before.attempt {
@@ -296,7 +301,7 @@ fn cause(model: &Elections, world: &mut World, of: u8, effect: Effect, now: Then
         }
         Effect::KeepAlive(attempt, lease) => {
             let serves = matches!(candidate.seen.stands, Stands::Serving { .. });
-            if serves && !candidate.proved && now.unproved >= PROOF {
+            if serves && candidate.has_rivals && !candidate.proved && now.unproved >= PROOF {
                 broken.get_or_insert(Broken::NotEarned);
             }
             let lease = small(lease.0)?;
@@ -331,7 +336,12 @@ fn cause(model: &Elections, world: &mut World, of: u8, effect: Effect, now: Then
                 broken.get_or_insert(Broken::LeadsTooLate);
             }
         }
-        Effect::StepDown(..) => (candidate.leads, candidate.raise) = (false, None),
+        Effect::StepDown(_, why) => {
+            (candidate.leads, candidate.raise) = (false, None);
+            if why == StepDown::Unproved && candidate.is_new && now.unproved < 2 * PROOF {
+                broken.get_or_insert(Broken::NoTimeForCheck);
+            }
+        }
         Effect::Release(of_attempt, lease) => {
             candidate.releases |= 1 << small(lease.0)?;
             candidate.campaign.take_if(|asked| Attempt(asked.attempt.into()) == of_attempt);

@@ -2,6 +2,7 @@
 
 use metasrv_core_proof::election::seen::Seen;
 use metasrv_core_proof::election::{Election, Event, Vitals};
+use metasrv_core_proof::time::BootTime;
 
 use crate::clock::{NOW, Rate, Units, ago, timing, units};
 
@@ -40,6 +41,8 @@ pub enum Broken {
     LeadsTooLate,
     /// A leader renewed its etcd lease although its self-checks were failing.
     NotEarned,
+    /// A leader stepped down for failing self-checks before the first one had its time.
+    NoTimeForCheck,
     /// A candidate led again in the same attempt after its leadership deadline had passed.
     Revived,
 }
@@ -98,6 +101,10 @@ pub struct Candidate {
     pub proved: bool,
     /// How long the self-checks have been failing, by the candidate's clock.
     pub unproved: Units,
+    /// Whether no self-check has succeeded since the candidate started.
+    pub is_new: bool,
+    /// Whether the candidate has seen another one in the election queue.
+    pub has_rivals: bool,
     /// Whether the leadership deadline has ever passed during the current attempt.
     pub lapsed: bool,
     /// Whether the state machine has told the candidate to lead, and the candidate has not stepped down since.
@@ -204,6 +211,8 @@ impl Candidate {
             seen: election.seen(),
             proved: true,
             unproved: 0,
+            is_new: false,
+            has_rivals: true,
             lapsed: false,
             leads: false,
             grant: None,
@@ -213,6 +222,13 @@ impl Candidate {
             raise: None,
             releases: 0,
         }
+    }
+
+    /// Returns a candidate that has just started, and is alone in the election queue. Its state machine counts from
+    /// `started_at`.
+    pub fn alone(rate: Rate, started_at: BootTime) -> Candidate {
+        let seen = Election::new(timing(), 0, started_at).seen().aged(units(0), ago(OLDEST), NOW);
+        Candidate { seen, proved: false, is_new: true, has_rivals: false, ..Candidate::new(rate) }
     }
 
     /// Advances time by one tick.

@@ -23,13 +23,15 @@ pub const FITNESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub struct Fitness {
     /// Maximum age of a successful self-probe that still allows a keep-alive.
     bound: Duration,
+    /// Time at which the replica began to probe itself.
+    started_at: BootTime,
     vitals: Vitals,
 }
 
 impl Fitness {
     /// Creates a tracker with no successful probe. A successful probe is valid for `bound`.
-    pub fn new(bound: Duration) -> Fitness {
-        Fitness { bound, vitals: Vitals::default() }
+    pub fn new(bound: Duration, started_at: BootTime) -> Fitness {
+        Fitness { bound, started_at, vitals: Vitals::default() }
     }
 
     /// Merges in new vitals. An older or missing probe result never replaces a newer one.
@@ -46,9 +48,14 @@ impl Fitness {
         self.vitals
     }
 
+    /// Returns the time of the last successful probe, or of the replica's start if there was none.
+    pub fn unproved_since(&self) -> BootTime {
+        self.vitals.proved_at.unwrap_or(self.started_at)
+    }
+
     /// Returns whether the replica may acquire or keep alive an election lease at `now`.
     pub fn may_claim(&self, now: BootTime) -> bool {
-        !self.has_rivals() || self.proved_within(self.bound, now)
+        !self.has_rivals() || self.vitals.proved_at.is_some_and(|at| now.since(at) < self.bound)
     }
 
     /// Returns the effect for a keep-alive that is due: send it, or skip it if the self-probe is failing
@@ -64,19 +71,16 @@ impl Fitness {
     }
 
     /// Returns whether the replica must give up its lease: other candidates exist, and no self-probe has
-    /// succeeded for twice the bound.
+    /// succeeded for twice the bound. A replica that has just started gets that time for its first probe, because
+    /// it may win alone before its listener serves.
     pub fn is_lost(&self, now: BootTime) -> bool {
-        self.has_rivals()
-            && !holds(Rule::RenewalIsEarned, self.proved_within(self.bound.saturating_mul(2), now))
+        let is_recent = now.since(self.unproved_since()) < self.bound.saturating_mul(2);
+        self.has_rivals() && !holds(Rule::RenewalIsEarned, is_recent)
     }
 
     /// Returns whether other candidates are queued. Assumes so until the queue has been read.
     fn has_rivals(&self) -> bool {
         self.vitals.rivals.unwrap_or(true)
-    }
-
-    fn proved_within(&self, bound: Duration, now: BootTime) -> bool {
-        self.vitals.proved_at.is_some_and(|at| now.since(at) < bound)
     }
 }
 
@@ -89,7 +93,7 @@ mod tests {
     }
 
     fn fitness(proved_at: Option<u64>, rivals: Option<bool>) -> Fitness {
-        let mut fitness = Fitness::new(Duration::from_secs(1));
+        let mut fitness = Fitness::new(Duration::from_secs(1), at(0));
         fitness.update(Vitals { proved_at: proved_at.map(at), rivals });
         fitness
     }
@@ -117,7 +121,7 @@ mod tests {
     #[test]
     fn a_queue_that_was_not_seen_may_hold_others() {
         let unseen = fitness(None, None);
-        assert!(!unseen.may_claim(at(0)) && unseen.is_lost(at(0)));
+        assert!(!unseen.may_claim(at(0)) && unseen.is_lost(at(2_000)));
         assert!(fitness(Some(0), None).may_claim(at(10)));
     }
 

@@ -25,6 +25,7 @@ pub struct ElectionSnapshot {
     ttl: Duration,
     next_call_at: BootTime,
     proved_at: Option<BootTime>,
+    unproved_since: BootTime,
     rivals: Option<bool>,
 }
 
@@ -87,7 +88,8 @@ impl Seen {
             },
             Stands::Stopped => Stands::Stopped,
         };
-        Seen { stands, next_call_at: due(self.next_call_at), proved_at: self.proved_at.map(past), ..self }
+        let (proved_at, unproved_since) = (self.proved_at.map(past), past(self.unproved_since));
+        Seen { stands, next_call_at: due(self.next_call_at), proved_at, unproved_since, ..self }
     }
 
     /// Returns whether the replica acts as leader at `now`.
@@ -121,7 +123,8 @@ impl Election {
         };
         let Vitals { proved_at, rivals } = self.fitness.vitals();
         let (attempt, ttl, next_call_at) = (self.attempt.0, self.ttl, self.next_call_at);
-        Seen { attempt, stands, ttl, next_call_at, proved_at, rivals }
+        let unproved_since = self.fitness.unproved_since();
+        Seen { attempt, stands, ttl, next_call_at, proved_at, unproved_since, rivals }
     }
 
     #[doc(hidden)]
@@ -153,7 +156,7 @@ impl Election {
             },
             Stands::Stopped => Phase::Stopped,
         };
-        let mut fitness = Fitness::new(timing.keep_alive_interval());
+        let mut fitness = Fitness::new(timing.keep_alive_interval(), seen.unproved_since);
         fitness.update(Vitals { proved_at: seen.proved_at, rivals: seen.rivals });
         Election {
             timing,

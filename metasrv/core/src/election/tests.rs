@@ -351,6 +351,21 @@ fn a_leader_whose_work_is_not_proved_goes_on_where_nobody_else_queues() {
 }
 
 #[test]
+fn a_leader_that_won_before_its_first_probe_gets_time_for_it() {
+    let meet_rival = || {
+        let (mut election, _) = leading();
+        election.step(at(40), Event::Vitals(Vitals { proved_at: None, rivals: Some(true) }));
+        assert_eq!(names(&election.step(at(40), Event::Tick)), [""; 0]);
+        election
+    };
+    assert_eq!(names(&tick_with_vitals(&mut meet_rival(), 1_010, 950, true)), ["keep alive", "read"]);
+
+    let mut silent = meet_rival();
+    assert_eq!(names(&silent.step(at(1_999), Event::Tick)), ["withhold", "read"]);
+    assert_eq!(names(&silent.step(at(2_000), Event::Tick)), ["step down", "release"]);
+}
+
+#[test]
 fn a_candidate_whose_work_is_not_proved_leaves_the_queue() {
     let mut election = campaigning();
     tick_with_vitals(&mut election, 500, 400, true);

@@ -149,7 +149,7 @@ impl World {
     }
 
     async fn start_processes(&mut self) -> Result<(), String> {
-        // A replica that wins before its first self-probe steps down when a rival appears, so the first one starts alone.
+        // The first replica starts alone, so that it is the leader.
         self.replicas[0].start(self.directory.path());
         reach("the first replica leads", async || self.leader().await).await?;
         self.replicas[1..].iter_mut().for_each(|replica| replica.start(self.directory.path()));
