@@ -90,6 +90,12 @@ impl Replica {
         self.process = Some(process);
     }
 
+    /// Changes the value of one of its flags, for the next start.
+    pub fn set_flag(&mut self, flag: &str, value: &str) {
+        let at = self.arguments.iter().position(|argument| argument == flag).expect("the flag is set");
+        self.arguments[at + 1] = value.to_owned();
+    }
+
     /// Its running process. Panics where there is none.
     pub fn process(&self) -> &Process {
         self.process.as_ref().unwrap_or_else(|| panic!("{} does not run", self.name))

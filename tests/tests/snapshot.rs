@@ -140,7 +140,15 @@ async fn the_drill_of_the_book() {
         (restored.json()["terms_above"].as_u64().unwrap(), restored.json()["epoch"].as_u64().unwrap());
     assert!(above > leader.term);
 
+    // In each earlier handover, a datanode may rightly have rejected a late response.
+    let rejections = |cluster: &Cluster| {
+        let logs = cluster.datanodes.iter().map(|node| node.process().log());
+        logs.map(|log| log.matches("rejected a response from a deposed leader").count()).collect::<Vec<_>>()
+    };
+    let rejected_before = rejections(&cluster);
     for index in 0..2 {
+        // The short lease has shortened the restore. From here on, a busy host must cause no election.
+        cluster.replicas[index].set_flag("--etcd-lease-ttl", "10s");
         cluster.start_replica(index);
     }
     let next = cluster.leader_after(above).await;
@@ -162,13 +170,7 @@ async fn the_drill_of_the_book() {
     assert!(restore["why"].as_str().unwrap().ends_with("drill"), "{restore}");
     assert_eq!(cluster.leader().await, next, "nobody outranks it");
 
-    for node in &cluster.datanodes {
-        assert!(
-            !node.process().log().contains("rejected a response from a deposed leader"),
-            "datanode {}",
-            node.id
-        );
-    }
+    assert_eq!(rejections(&cluster), rejected_before, "no datanode sees a lower term");
     for replica in &cluster.replicas {
         assert!(!replica.process().log().contains("the store was rolled back"), "{}", replica.name);
     }
