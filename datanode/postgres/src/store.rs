@@ -9,6 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use datanode::shard::{ChangeLog, Claim, Error, KeyRange, KeyspaceKind, PoolStatus, Result, Serials, Store};
 use datanode::{Epoch, Recovery, RegionError, RegionId, StorageCheck, StoredRegion};
+use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::SimpleQueryRow;
 
@@ -40,6 +41,8 @@ pub struct Postgres(Arc<Inner>);
 struct Inner {
     id: String,
     setup: Setup,
+    /// Whether `setup` must run again, after a restore. The task that runs it holds the lock.
+    needs_setup: Arc<Mutex<bool>>,
     transactions: Pool,
     /// The connection reserved for storage checks, and for raising epochs while all other connections are busy.
     reserve: Pool,
@@ -92,6 +95,7 @@ impl Postgres {
         Ok(Postgres(Arc::new(Inner {
             id,
             setup,
+            needs_setup: Arc::default(),
             transactions: Pool::new(&connector, size - RESERVED_CONNECTIONS)?,
             reserve: Pool::new(&connector, 1)?,
             epochs: EpochReader::spawn(monitor.clone(), Arc::clone(&statements)),
@@ -251,11 +255,17 @@ impl Store for Postgres {
         let sql = format!(
             "SELECT metasrv.check_storage({storage}); SELECT WHERE to_regclass('metasrv.additions') IS NULL"
         );
-        if self.0.monitor.run(&sql).await?.len() > 1 {
-            tracing::warn!("the database was restored from before an upgrade; creating the missing objects");
-            Box::pin(self.0.setup.run()).await?;
+        let lacks_additions = self.0.monitor.run(&sql).await?.len() > 1;
+        let mut needs_setup = Arc::clone(&self.0.needs_setup).lock_owned().await;
+        *needs_setup |= lacks_additions;
+        if !*needs_setup {
+            return Ok(());
         }
-        Ok(())
+        tracing::warn!("the database was restored from before an upgrade; creating the missing objects");
+        // The service's script may take longer than the caller waits for a probe.
+        let store = self.clone();
+        let task = tokio::spawn(async move { store.0.setup.run().await.map(|_| *needs_setup = false) });
+        task.await.map_err(|error| Error::Retry(error.to_string()))?
     }
 
     async fn record_range(&self, claim: Claim, keyspace: &str, range: &KeyRange) -> Result<()> {

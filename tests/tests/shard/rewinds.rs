@@ -225,7 +225,11 @@ async fn a_rewind_is_recorded_as_an_event() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_from_before_the_upgrade_needs_no_restart() {
     let (database, metasrv) = (Database::start(), TestMetasrv::start());
-    let ([node, _], _) = start_nodes(&metasrv, &database.url(), true).await;
+    // The script outlasts the time limit of a probe.
+    let store = Postgres::connect(&database.url(), &format!("SELECT pg_sleep(3); {SCHEMA}")).await.unwrap();
+    let node = metasrv.unverified_node(1, "node-1:1", store, NodeOptions::default()).await.unwrap();
+    metasrv.create_keyspace("accounts", &[]).await.unwrap();
+    assert_eq!(deposit(&node, "ada", "1").await, Ok(1));
     let released = [
         include_str!("../../../datanode/postgres/src/schema/1.sql"),
         include_str!("../../../datanode/postgres/src/schema/2.sql"),
