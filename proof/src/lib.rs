@@ -18,6 +18,7 @@ pub mod ranges;
 pub mod region;
 pub mod requests;
 pub mod search;
+pub mod serials;
 pub mod sets;
 pub mod sharding;
 pub mod slip;

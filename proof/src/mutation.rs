@@ -13,6 +13,7 @@ use crate::ranges::{self, Ranges};
 use crate::region::{self, Happens, Region};
 use crate::requests::{self, Requests};
 use crate::search::{Effort, Outcome, search};
+use crate::serials::{self, Serials};
 use crate::sets::{self, Sets};
 use crate::slip::Slip;
 
@@ -49,6 +50,8 @@ pub enum Within {
     Ranges(ranges::Bounds),
     /// Followers and their reads.
     Followers(followers::Bounds),
+    /// Failovers of a database.
+    Serials(serials::Bounds),
 }
 
 const NOTHING: Happens = Happens { deaths: false, stops: false, resigns: false, late_requests: false };
@@ -189,11 +192,21 @@ pub const TAILED: Scope = of_followers("tailed", 2, 1);
 /// As `tailed`, with three changes and two puts.
 pub const CHURNED: Scope = of_followers("churned", 3, 2);
 
+const fn of_serials(name: &'static str, is_synchronous: bool) -> Scope {
+    let bounds = serials::Bounds { writes: 2, failovers: 2, is_synchronous };
+    Scope { name, most: None, within: Within::Serials(bounds) }
+}
+
+/// The database fails over to a synchronous standby, and back.
+pub const REPLICATED: Scope = of_serials("replicated", true);
+/// As `replicated`, but the standby may lack acknowledged commits.
+pub const REWOUND: Scope = of_serials("rewound", false);
+
 /// The scopes that `make model` searches without a mutation.
-pub const SCOPES: [Scope; 28] = [
+pub const SCOPES: [Scope; 30] = [
     TERMS, MOVES, RESIGNS, RESTARTS, DEATHS, HEIRS, STOPS, LATE, DEPOSED, OVERTAKEN, LEAVES, UNPROVED,
     RIVALS, MIGRATES, HANDED, SETS, LANE, FENCING, FOLLOWED, LEASED, SETTLED, COMPARED, SPLITS, MERGES,
-    PARTED, JOINED, TAILED, CHURNED,
+    PARTED, JOINED, TAILED, CHURNED, REPLICATED, REWOUND,
 ];
 
 /// A deliberate bug that a search must detect.
@@ -261,71 +274,7 @@ impl Mutation {
                 // The remaining rules of `Rule::MODEL` concern region sets. Rules outside that list are not searched.
                 _ => SETS,
             },
-            Mutation::With(slip) => match slip {
-                Slip::Unfenced
-                | Slip::UnknownIsFailed
-                | Slip::GrantsWhileMoving
-                | Slip::DeadlineOnce
-                | Slip::LeaseFromAnswer
-                | Slip::ToldBeforeCommit => MOVES,
-                Slip::RevisionIgnored | Slip::LateAnswerGoesBack => DEATHS,
-                Slip::ResignsWhileGranting => RESIGNS,
-                Slip::GrantsWhileRecording | Slip::SuccessorKeepsEpoch => RESTARTS,
-                Slip::StopForgotten => STOPS,
-                Slip::UpgradedBeforeCommit => MIGRATES,
-                Slip::PauseIsForGood => HANDED,
-                Slip::EvidenceFromAnswer | Slip::TermUnfenced => DEPOSED,
-                Slip::CountsFromBoot => UNPROVED,
-                Slip::AnswerCoversWhatIsNew | Slip::LeftOutTakesTheRest => SETS,
-                Slip::ReadsBeforeClaim
-                | Slip::AcksUnconfirmed
-                | Slip::ReadsUnconfirmed
-                | Slip::SharesEpoch
-                | Slip::ReadTakesLaterEpoch
-                | Slip::ConfirmationIsOlder
-                | Slip::KeepsRefused
-                | Slip::AgeFromAnswer => FENCING,
-                Slip::FollowsUnconfirmed | Slip::AgeFromConfirmation => FOLLOWED,
-                Slip::WaitsOnlyToRead | Slip::WaitsOnlyToAcknowledge => LEASED,
-                Slip::GoesOnUnsettled
-                | Slip::RaiseIsForgotten
-                | Slip::ComparesBeforeApply
-                | Slip::WriteTakesLaterEpoch
-                | Slip::SendsRefusedAgain
-                | Slip::LeavesItsStorage
-                | Slip::LeadsByLeaseOnly => SETTLED,
-                Slip::SplitsInPieces
-                | Slip::ChangesPending
-                | Slip::TakeOverForgotten
-                | Slip::ReadsBeforeRaise
-                | Slip::TakesOverUnmarked
-                | Slip::TakesOverInPieces
-                | Slip::LooksForMarkFirst
-                | Slip::ForgetsGivenAway
-                | Slip::WritesBeforeTakeOver
-                | Slip::KeyUnchecked
-                | Slip::RangeOfOtherEpoch => SPLITS,
-                Slip::MergeComparesOne | Slip::TakesOverMore => MERGES,
-                Slip::ChildForgetsParent
-                | Slip::WordOfChildCounts
-                | Slip::OwnWritesGoOn
-                | Slip::ReadsOnByLease => PARTED,
-                Slip::FollowIgnoresEpoch
-                | Slip::FollowChecksFirst
-                | Slip::FollowShowsEarly
-                | Slip::SourceIsNotFenced
-                | Slip::ReadOutlivesCopy
-                | Slip::RangeCheckedBeforeWait
-                | Slip::CatchUpKeepsReads
-                | Slip::RenewalCoversFollowers
-                | Slip::DemotedKeepsLease
-                | Slip::DemotedKeepsRefused
-                | Slip::DemotesDuringWrite
-                | Slip::LateFollowDemotes
-                | Slip::LateCloseEndsWriter
-                | Slip::FollowOutlivesPromotion
-                | Slip::PromotionSkipsTail => TAILED,
-            },
+            Mutation::With(slip) => scope_of_slip(slip),
         }
     }
 
@@ -350,6 +299,82 @@ impl Mutation {
     }
 }
 
+fn scope_of_slip(slip: Slip) -> Scope {
+    match slip {
+        Slip::Unfenced
+        | Slip::UnknownIsFailed
+        | Slip::GrantsWhileMoving
+        | Slip::DeadlineOnce
+        | Slip::LeaseFromAnswer
+        | Slip::ToldBeforeCommit => MOVES,
+        Slip::RevisionIgnored | Slip::LateAnswerGoesBack => DEATHS,
+        Slip::ResignsWhileGranting => RESIGNS,
+        Slip::GrantsWhileRecording | Slip::SuccessorKeepsEpoch => RESTARTS,
+        Slip::StopForgotten => STOPS,
+        Slip::UpgradedBeforeCommit => MIGRATES,
+        Slip::PauseIsForGood => HANDED,
+        Slip::EvidenceFromAnswer | Slip::TermUnfenced => DEPOSED,
+        Slip::CountsFromBoot => UNPROVED,
+        Slip::AnswerCoversWhatIsNew | Slip::LeftOutTakesTheRest => SETS,
+        Slip::ReadsBeforeClaim
+        | Slip::AcksUnconfirmed
+        | Slip::ReadsUnconfirmed
+        | Slip::SharesEpoch
+        | Slip::ReadTakesLaterEpoch
+        | Slip::ConfirmationIsOlder
+        | Slip::KeepsRefused
+        | Slip::AgeFromAnswer => FENCING,
+        Slip::FollowsUnconfirmed | Slip::AgeFromConfirmation => FOLLOWED,
+        Slip::WaitsOnlyToRead | Slip::WaitsOnlyToAcknowledge => LEASED,
+        Slip::GoesOnUnsettled
+        | Slip::RaiseIsForgotten
+        | Slip::ComparesBeforeApply
+        | Slip::WriteTakesLaterEpoch
+        | Slip::SendsRefusedAgain
+        | Slip::LeavesItsStorage
+        | Slip::LeadsByLeaseOnly => SETTLED,
+        Slip::SplitsInPieces
+        | Slip::ChangesPending
+        | Slip::TakeOverForgotten
+        | Slip::ReadsBeforeRaise
+        | Slip::TakesOverUnmarked
+        | Slip::TakesOverInPieces
+        | Slip::LooksForMarkFirst
+        | Slip::ForgetsGivenAway
+        | Slip::WritesBeforeTakeOver
+        | Slip::KeyUnchecked
+        | Slip::RangeOfOtherEpoch => SPLITS,
+        Slip::MergeComparesOne | Slip::TakesOverMore => MERGES,
+        Slip::ChildForgetsParent | Slip::WordOfChildCounts | Slip::OwnWritesGoOn | Slip::ReadsOnByLease => {
+            PARTED
+        }
+        Slip::FollowIgnoresEpoch
+        | Slip::FollowChecksFirst
+        | Slip::FollowShowsEarly
+        | Slip::SourceIsNotFenced
+        | Slip::ReadOutlivesCopy
+        | Slip::RangeCheckedBeforeWait
+        | Slip::CatchUpKeepsReads
+        | Slip::RenewalCoversFollowers
+        | Slip::DemotedKeepsLease
+        | Slip::DemotedKeepsRefused
+        | Slip::DemotesDuringWrite
+        | Slip::LateFollowDemotes
+        | Slip::LateCloseEndsWriter
+        | Slip::FollowOutlivesPromotion
+        | Slip::PromotionSkipsTail => TAILED,
+        Slip::LoadsUnreplicated => REPLICATED,
+        Slip::WriteSkipsSerial
+        | Slip::CommitSkipsSerial
+        | Slip::ReadSkipsSerial
+        | Slip::LoadSkipsSerial
+        | Slip::LoadChecksFirst
+        | Slip::ReadOutlivesReload
+        | Slip::SerialIsReused
+        | Slip::OverlapIsNotDisplaced => REWOUND,
+    }
+}
+
 /// Searches `scope` without a mutation: completely, or up to the scope's limit on states.
 pub fn exhaust(scope: Scope, threads: usize) -> Outcome {
     search_in(scope, None, None, Effort { threads, most: scope.most })
@@ -365,5 +390,6 @@ fn search_in(scope: Scope, without: Option<Rule>, slip: Option<Slip>, effort: Ef
         Within::Requests(bounds) => search(Requests { bounds, slip }, without, effort),
         Within::Ranges(bounds) => search(Ranges { bounds, slip }, without, effort),
         Within::Followers(bounds) => search(Followers { bounds, slip }, without, effort),
+        Within::Serials(bounds) => search(Serials { bounds, slip }, without, effort),
     }
 }

@@ -104,4 +104,13 @@ slips! {
     LateCloseEndsWriter = "`CloseRegions` for a follower also closes a writer",
     FollowOutlivesPromotion = "a `follow` call applies its result after the follower has become the writer",
     PromotionSkipsTail = "a follower becomes the writer without reading the latest writes from the storage",
+    LoadsUnreplicated = "an owner reloads a region without first committing a new serial",
+    WriteSkipsSerial = "a write does not compare the serial when it begins",
+    CommitSkipsSerial = "a write commits although its serial has become stale or was displaced",
+    ReadSkipsSerial = "a strict read compares only the epoch",
+    LoadSkipsSerial = "a load does not compare the serial",
+    LoadChecksFirst = "a load compares the serial before it reads the rows",
+    ReadOutlivesReload = "a strict read stays valid when the state that it used is reloaded",
+    SerialIsReused = "after a rewind, an owner continues from the stored serial",
+    OverlapIsNotDisplaced = "a new serial leaves the claims of overlapping regions valid",
 }

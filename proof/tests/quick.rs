@@ -27,7 +27,9 @@ mod sampled {
     use std::sync::{Mutex, MutexGuard, PoisonError};
 
     use metasrv_core_proof::guard::Rule;
-    use metasrv_proof::mutation::{COMPARED, HANDED, LEASED, Mutation, SETTLED, STOPS, TAILED, exhaust};
+    use metasrv_proof::mutation::{
+        COMPARED, HANDED, LEASED, Mutation, REPLICATED, SETTLED, STOPS, TAILED, exhaust,
+    };
     use metasrv_proof::ranges::{self, Ranges};
     use metasrv_proof::region::{Bounds, Happens, Region};
     use metasrv_proof::search::{Effort, search};
@@ -41,7 +43,7 @@ mod sampled {
     }
 
     /// Goal: within small bounds a region never has two writers, and every required situation occurs. Method: search all states of
-    /// one term with an order to stop, of one term with a restart, and of four scopes of fencing.
+    /// one term with an order to stop, of one term with a restart, and of five scopes of fencing.
     #[test]
     fn small_searches_find_nothing_broken() {
         let _alone = alone();
@@ -57,6 +59,7 @@ mod sampled {
             exhaust(SETTLED, 2),
             exhaust(COMPARED, 2),
             exhaust(HANDED, 2),
+            exhaust(REPLICATED, 2),
             search(Region { bounds: restarts, slip: None }, None, Effort { threads: 2, most: None }),
         ];
         for outcome in outcomes {
@@ -125,6 +128,7 @@ mod sampled {
             Mutation::Without(Rule::SplitRaisesEpoch),
             Mutation::With(Slip::WordOfChildCounts),
             Mutation::With(Slip::CountsFromBoot),
+            Mutation::With(Slip::LoadsUnreplicated),
         ] {
             let broken = mutation.search().broken;
             assert!(broken.is_some(), "{} breaks nothing", mutation.name());

@@ -297,6 +297,10 @@ impl Store for Postgres {
         Some(self)
     }
 
+    async fn check_snapshot(&self, tx: &Tx) -> Result<()> {
+        tx.check_tables().await
+    }
+
     async fn keyspace_kind(&self, keyspace: &str) -> Result<Option<KeyspaceKind>> {
         let sql = format!("SELECT hashed FROM metasrv.keyspaces WHERE name = {}", text(keyspace));
         let hashed = self.0.monitor.run(&sql).await?.first().map(|row| column::<char>(row, 0)).transpose()?;

@@ -10,8 +10,9 @@ use datanode::shard::{Error, Result, Serial, wait_for_io};
 use futures_util::TryStreamExt as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{sleep, timeout};
+use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
-use tokio_postgres::{Row, RowStream};
+use tokio_postgres::{Row, RowStream, SimpleQueryRow};
 
 use crate::error::{UNREPLICATED, commit_error, is_stale_statement, statement_error};
 use crate::pool::{Lease, Pool};
@@ -43,7 +44,6 @@ pub struct Tx {
     region: RegionId,
     statements: Arc<Statements>,
     monitor: Pool,
-    backend_pid: i32,
     pub(crate) serial_at_begin: Serial,
     /// The serial that the commit sets.
     pub(crate) new_serial: Option<u64>,
@@ -65,7 +65,7 @@ impl Tx {
             statements.stop_caching();
         }
         let (serial_at_begin, new_serial, append, permit) = (Serial::NONE, None, None, None);
-        Tx { lease, region, statements, monitor, backend_pid, serial_at_begin, new_serial, append, permit }
+        Tx { lease, region, statements, monitor, serial_at_begin, new_serial, append, permit }
     }
 
     /// Runs a statement, and returns the number of rows that it affected.
@@ -157,9 +157,9 @@ impl Tx {
     }
 
     async fn is_server_idle(&self) -> bool {
+        let Some(pid) = self.lease.cache().backend_pid else { return false };
         let sql = format!(
-            "SELECT FROM pg_stat_activity WHERE pid = {} AND wait_event_type IS DISTINCT FROM 'Client'",
-            self.backend_pid
+            "SELECT FROM pg_stat_activity WHERE pid = {pid} AND wait_event_type IS DISTINCT FROM 'Client'"
         );
         matches!(timeout(SILENCE_CHECK_INTERVAL, self.monitor.run(&sql)).await, Ok(Ok(busy)) if busy.is_empty())
     }
@@ -190,6 +190,31 @@ impl Tx {
             }
         };
         client.query_raw(&statement, params.iter().copied()).await
+    }
+
+    /// Fails if a table that the transaction has read was rewritten or created after its snapshot, which then sees the table empty.
+    pub(crate) async fn check_tables(&self) -> Result<()> {
+        // The query sees pg_class as of the snapshot, and the function sees the present.
+        let sql = "SELECT relation::regclass FROM pg_locks LEFT JOIN pg_class class ON class.oid = relation
+             WHERE pid = pg_backend_pid() AND locktype = 'relation'
+                 AND (class.oid IS NULL OR nullif(relfilenode, 0) <> pg_relation_filenode(relation)) LIMIT 1";
+        match self.lease.batch(sql).await {
+            Ok(rows) => match rows.first().and_then(|row| row.get(0)) {
+                Some(table) => Err(Error::Retry(format!("{table} was rewritten during the load"))),
+                None => Ok(()),
+            },
+            // The load has ignored a failed statement, which released the locks.
+            Err(error) if error.code() == Some(&SqlState::IN_FAILED_SQL_TRANSACTION) => Ok(()),
+            Err(error) => Err(statement_error(&error)),
+        }
+    }
+
+    /// Rolls back, and runs `query` on the same server.
+    pub(crate) async fn roll_back_and_run(self, query: &str) -> Result<Vec<SimpleQueryRow>> {
+        let rows =
+            self.lease.batch(&format!("ROLLBACK; {query}")).await.map_err(|error| statement_error(&error))?;
+        self.lease.release();
+        Ok(rows)
     }
 
     pub(crate) async fn commit(self) -> Result<()> {

@@ -203,7 +203,8 @@ impl<St: TestedStore> TestedServer for Adapter<St> {
         let (epoch, range) =
             opened.ok_or_else(|| Failure::Unknown(format!("region {region} is not open")))?;
         let loaded = self.server.load(self.server.claim(INSTALLATION, region, epoch), &range, 0).await;
-        loaded.map(|pairs| pairs.0).map_err(failure)
+        let pairs = loaded.and_then(|pairs| pairs.ok_or_else(|| Error::failed("the serial is stale")));
+        pairs.map(|pairs| pairs.0).map_err(failure)
     }
 
     fn checks_installation(&self) -> bool {

@@ -268,6 +268,7 @@ async fn load<S: Shard>(
         has_begun.store(true, Ordering::Relaxed);
         let state =
             within(limit, "Shard::load", Box::pin(load_state(&tx, region, epoch, &range, "copy"))).await?;
+        within(LOG_TIMEOUT, "checking the snapshot", store.check_snapshot(&tx)).await?;
         Ok(Some(Loaded { state, range, cursor: Cursor::At(end), confirmed: None }))
     };
     let renew = async {

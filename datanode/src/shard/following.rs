@@ -136,7 +136,11 @@ impl<S: Shard> Server<S> {
                 return Ok(Progress::Empty);
             }
             // Beginning a transaction resolves every earlier commit, so the log cannot grow afterwards.
-            drop(self.begin_load(claim, serial).await?);
+            let tx = self.begin_load(claim).await?;
+            if self.store.serials().is_some_and(|serials| !serials.serial_at_begin(&tx).confirms(serial)) {
+                return Ok(Progress::Empty);
+            }
+            drop(tx);
             copy.catch_up(log, epoch, Some(range)).await
         };
         match catch_up.await {

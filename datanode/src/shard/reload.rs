@@ -27,7 +27,8 @@ impl<S: Shard> Shared<S> {
     }
 
     /// Reloads a discarded state, or gives up the region if that fails. During an outage of a store with a
-    /// check, a later call retries instead. The caller must hold the write lock, and no write guard.
+    /// check, a later call retries instead. A rewind or repair during the load also leaves the state to a later
+    /// call, and is no error. The caller must hold the write lock, and no write guard.
     pub async fn reload(&self, region: &Region<S>) -> Result<()> {
         let id = region.claim.region;
         let gone = || Error::Retry(format!("region {id} is no longer on this datanode"));
@@ -72,7 +73,9 @@ impl<S: Shard> Shared<S> {
             Some(cause) => server.metrics.count_reload(cause),
             None => {}
         }
-        region.set_state(server.load(claim, range, serial).await?);
+        if let Some(state) = server.load(claim, range, serial).await? {
+            region.set_state(state);
+        }
         Ok(())
     }
 

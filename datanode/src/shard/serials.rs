@@ -40,6 +40,13 @@ pub trait Serials<Tx>: Send + Sync {
     /// [`Error::Retry`](super::Error::Retry) if the serial has become stale, or the claim was displaced.
     fn set_serial(&self, tx: &mut Tx, number: u64);
 
+    /// Rolls back the transaction of a load, and returns the claim's present serial on the server that ran it. The
+    /// load may have seen a repair that the next primary lacks.
+    ///
+    /// # Errors
+    /// That server is unavailable.
+    async fn end_load(&self, claim: Claim, tx: Tx) -> Result<Serial>;
+
     /// Does the work of [`Store::newest_epoch`](super::Store::newest_epoch), and also returns the claim's
     /// serial from the same snapshot.
     ///
@@ -65,5 +72,10 @@ impl Serial {
     /// Creates a serial.
     pub const fn new(number: u64, is_stale: bool) -> Serial {
         Serial { number, is_stale }
+    }
+
+    /// Returns whether the store was neither rewound nor repaired since it committed `expected`.
+    pub(super) fn confirms(self, expected: u64) -> bool {
+        self.number >= expected && !self.is_stale
     }
 }

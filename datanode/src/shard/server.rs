@@ -10,7 +10,7 @@ use metasrv_core::id::{Epoch, RegionId};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::blocking::poll_blocking;
+use super::blocking::{free_state, poll_blocking};
 use super::error::within;
 use super::following::Copies;
 use super::kind::check_range;
@@ -25,8 +25,8 @@ use crate::{
 /// Time limit for each commit that claims a region when it is opened.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time limit for beginning the transaction of a load. It is short, because the connection may be dead.
-const BEGIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time limit for beginning or ending the transaction of a load. It is short, because the connection may be dead.
+const LOAD_STEP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time limit of one probe of the store.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -79,14 +79,22 @@ impl<S: Shard> Server<S> {
         self.regions.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
     }
 
-    /// Loads a region's state in a fenced transaction. The store must have at least this `serial`.
-    pub(crate) async fn load(&self, claim: Claim, range: &KeyRange, serial: u64) -> Result<S> {
+    /// Loads a region's state in a fenced transaction. Returns `None` if the store was rewound or repaired since it
+    /// committed `serial`.
+    pub(crate) async fn load(&self, claim: Claim, range: &KeyRange, serial: u64) -> Result<Option<S>> {
         let began = Instant::now();
         let load = async {
             let _permit = self.loads.acquire().await.map_err(Error::failed)?;
-            let tx = self.begin_load(claim, serial).await?;
+            let tx = self.begin_load(claim).await?;
             let load = load_state(&tx, claim.region, claim.epoch, range, "owner");
-            within(self.options.load_timeout, "Shard::load", Box::pin(load)).await
+            let state = within(self.options.load_timeout, "Shard::load", Box::pin(load)).await?;
+            let Some(serials) = self.store.serials() else { return Ok(Some(state)) };
+            let stored = within(LOAD_STEP_TIMEOUT, "ending the load", serials.end_load(claim, tx)).await?;
+            if stored.confirms(serial) {
+                return Ok(Some(state));
+            }
+            free_state(Some(state));
+            Ok(None)
         };
         let loaded = load.await;
         self.metrics.observe(Operation::Load, began, loaded.as_ref().err());
@@ -94,14 +102,8 @@ impl<S: Shard> Server<S> {
     }
 
     /// Begins a fenced transaction, which resolves the outcome of every earlier commit of the region.
-    pub(super) async fn begin_load(&self, claim: Claim, serial: u64) -> Result<Tx<S>> {
-        let tx = within(BEGIN_TIMEOUT, "beginning a transaction", Box::pin(self.store.begin(claim))).await?;
-        match self.store.serials() {
-            Some(serials) if serials.serial_at_begin(&tx).number < serial => {
-                Err(Error::Retry("the store lost commits just before the load".to_owned()))
-            }
-            _ => Ok(tx),
-        }
+    pub(super) async fn begin_load(&self, claim: Claim) -> Result<Tx<S>> {
+        within(LOAD_STEP_TIMEOUT, "beginning a transaction", Box::pin(self.store.begin(claim))).await
     }
 
     pub(super) fn next_serial(&self) -> u64 {
@@ -238,10 +240,14 @@ impl<S: Shard> RegionServer for Server<S> {
             Some(copy) => Box::pin(self.promote(&copy, claim, range, serial)).await,
             None => None,
         };
-        region.set_state(match promoted {
-            Some(state) => state,
+        let state = match promoted {
+            Some(state) => Some(state),
             None => self.load(claim, range, serial).await?,
-        });
+        };
+        // A region without a state is reloaded by its next request, or by `verify_regions`.
+        if let Some(state) = state {
+            region.set_state(state);
+        }
         self.regions.write().unwrap_or_else(PoisonError::into_inner).insert(request.region, Arc::new(region));
         Ok(())
     }

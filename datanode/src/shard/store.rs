@@ -126,6 +126,14 @@ pub trait Store: Send + Sync + 'static {
         None
     }
 
+    /// Checks, after a follower's load, that the snapshot of [`ChangeLog::begin_snapshot`] has shown all its rows.
+    ///
+    /// # Errors
+    /// [`Error::Retry`](super::Error::Retry) if a schema change may have hidden rows. The follower then loads again.
+    fn check_snapshot(&self, _tx: &Self::Tx) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
+    }
+
     /// Returns the store's serials, if it has them. Without them, stop all nodes before the store is restored or
     /// fails over: a running node would keep serving commits that the store has lost.
     fn serials(&self) -> Option<&dyn Serials<Self::Tx>> {

@@ -250,7 +250,9 @@ impl<S: Shard> Shared<S> {
     async fn verify(&self, region: &Region<S>) {
         let Some(compare) = self.compare else { return };
         let Some(state) = region.state() else { return };
-        let Ok(loaded) = self.server.load(region.claim, &region.range, region.serial()).await else { return };
+        let Ok(Some(loaded)) = self.server.load(region.claim, &region.range, region.serial()).await else {
+            return;
+        };
         if let Some(difference) = compare(&state, &loaded) {
             let _ = self.mismatch.set(format!(
                 "after a write, the state of region {} differs from the store. The Change must describe what the \

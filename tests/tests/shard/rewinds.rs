@@ -245,6 +245,50 @@ async fn a_restore_from_before_the_upgrade_needs_no_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_load_keeps_no_repair_that_a_rewind_takes_back() {
+    let mut world = World::start(Standby::Async, false).await;
+    let (owner, route) = (world.nodes[0].clone(), world.metasrv.route(world.region));
+    let repair = world.servers.primary.client().await;
+    repair.batch_execute("SELECT metasrv.reload('accounts')").await.unwrap();
+    assert!(strict(&owner, "ada").await.is_err());
+    repair.batch_execute("BEGIN; LOCK accounts").await.unwrap();
+    // The load continues without the read, which would notice the second repair.
+    tokio::select! {
+        () = world.servers.primary.wait_for_session("wait_event = 'relation'") => {}
+        () = async { while strict(&owner, "ada").await.is_err() {} } => panic!("the load did not wait"),
+    }
+    world.servers.stall().await;
+    repair
+        .batch_execute("UPDATE accounts SET balance = 500; SELECT metasrv.reload('accounts'); COMMIT")
+        .await
+        .unwrap();
+    eventually(RECOVERY, "the load ends", async || {
+        owner.metrics().contains("_count{operation=\"load\"} 2").then_some(()).ok_or("it runs")
+    })
+    .await;
+    world.fail_over().await;
+    assert_eq!(retried(async || strict(&owner, "ada").await).await, 1);
+    assert_eq!(world.metasrv.route(world.region), route, "the region is reloaded in place");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_does_not_take_a_rewritten_table_for_an_empty_one() {
+    let (database, metasrv) = (Database::start(), TestMetasrv::start());
+    let ([_owner, follower], region) = start_nodes(&metasrv, &database.url(), false).await;
+    let migration = database.client().await;
+    migration
+        .batch_execute("BEGIN; ALTER TABLE accounts ADD COLUMN noise float DEFAULT random()")
+        .await
+        .unwrap();
+    let commit = async {
+        database.wait_for_session("wait_event = 'relation'").await;
+        migration.batch_execute("COMMIT").await.unwrap();
+    };
+    tokio::join!(metasrv.add_follower(region, 2), commit).0.unwrap();
+    assert_eq!(retried(async || current(&follower, "ada").await).await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn one_command_reloads_owners_and_followers() {
     let (database, metasrv) = (Database::start(), TestMetasrv::start());
     let ([first, second], region) = start_nodes(&metasrv, &database.url(), false).await;

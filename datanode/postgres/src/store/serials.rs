@@ -32,6 +32,15 @@ impl Serials<Tx> for Postgres {
         tx.new_serial = Some(number);
     }
 
+    async fn end_load(&self, claim: Claim, tx: Tx) -> Result<Serial> {
+        let (region, epoch, process) =
+            (claim.region.0.cast_signed(), claim.epoch.0, claim.process.cast_signed());
+        let sql = format!(
+            "SELECT metasrv.signed_serial(serials, {epoch}, {process}) FROM metasrv.serials WHERE region = {region}"
+        );
+        tx.roll_back_and_run(&sql).await?.first().map_or(Ok(Serial::NONE), |row| serial(row, 0))
+    }
+
     async fn newest_serial(&self, claim: Claim) -> Result<(Epoch, Serial)> {
         let Some(owner) = self.0.epochs.get(claim.region).await? else { return Ok((Epoch(0), Serial::NONE)) };
         let is_claim = (owner.epoch, owner.process) == (claim.epoch, claim.process);

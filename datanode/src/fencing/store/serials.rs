@@ -36,6 +36,8 @@ pub(super) async fn test<St: Store>(store: &St, serials: &dyn Serials<St::Tx>) -
     expect("a serial belongs to one claim", renew(second, &whole, 1).await?, Serial::NONE)?;
     expect("a replaced claim has no serial", serials.newest_serial(first).await?, (Epoch(2), Serial::NONE))?;
 
+    expect("a load ends with the serial", serials.end_load(second, begin(second, 7).await?).await?, at(1))?;
+
     let running = begin(second, 8).await?;
     renew(claim(region + 1, 1), &KeyRange { start: b"m".to_vec(), ..KeyRange::default() }, 1).await?;
     expect("a displaced claim cannot commit", store.commit(running).await.is_ok(), false)?;
