@@ -8,6 +8,7 @@
 //! This crate is for contributors. Start with `proof/README.md`, and run the checker with `make model`.
 
 pub mod clock;
+pub mod copies;
 pub mod election;
 pub mod fencing;
 pub mod followers;

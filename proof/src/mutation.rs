@@ -5,6 +5,7 @@
 
 use metasrv_core_proof::guard::Rule;
 
+use crate::copies::{self, Copies};
 use crate::election::{self, Elections};
 use crate::fencing::{self, Fencing, Reads};
 use crate::followers::{self, Followers};
@@ -52,6 +53,8 @@ pub enum Within {
     Followers(followers::Bounds),
     /// Failovers of a database.
     Serials(serials::Bounds),
+    /// Copies of a storage.
+    Copies(copies::Bounds),
 }
 
 const NOTHING: Happens = Happens { deaths: false, stops: false, resigns: false, late_requests: false };
@@ -202,11 +205,15 @@ pub const REPLICATED: Scope = of_serials("replicated", true);
 /// As `replicated`, but the standby may lack acknowledged commits.
 pub const REWOUND: Scope = of_serials("rewound", false);
 
+/// A copy of the storage is put back or used elsewhere, or the metadata is rolled back.
+pub const COPIED: Scope =
+    Scope { name: "copied", most: None, within: Within::Copies(copies::Bounds { writes: 2, epochs: 5 }) };
+
 /// The scopes that `make model` searches without a mutation.
-pub const SCOPES: [Scope; 30] = [
+pub const SCOPES: [Scope; 31] = [
     TERMS, MOVES, RESIGNS, RESTARTS, DEATHS, HEIRS, STOPS, LATE, DEPOSED, OVERTAKEN, LEAVES, UNPROVED,
     RIVALS, MIGRATES, HANDED, SETS, LANE, FENCING, FOLLOWED, LEASED, SETTLED, COMPARED, SPLITS, MERGES,
-    PARTED, JOINED, TAILED, CHURNED, REPLICATED, REWOUND,
+    PARTED, JOINED, TAILED, CHURNED, REPLICATED, REWOUND, COPIED,
 ];
 
 /// A deliberate bug that a search must detect.
@@ -372,6 +379,13 @@ fn scope_of_slip(slip: Slip) -> Scope {
         | Slip::ReadOutlivesReload
         | Slip::SerialIsReused
         | Slip::OverlapIsNotDisplaced => REWOUND,
+        Slip::OpenSkipsServed
+        | Slip::OpenSkipsPosition
+        | Slip::RefusedOpenRecordsEpoch
+        | Slip::FenceCountsAsOpen
+        | Slip::MoveForgetsServed
+        | Slip::CopyKeepsId
+        | Slip::CatchUpAddsOne => COPIED,
     }
 }
 
@@ -391,5 +405,6 @@ fn search_in(scope: Scope, without: Option<Rule>, slip: Option<Slip>, effort: Ef
         Within::Ranges(bounds) => search(Ranges { bounds, slip }, without, effort),
         Within::Followers(bounds) => search(Followers { bounds, slip }, without, effort),
         Within::Serials(bounds) => search(Serials { bounds, slip }, without, effort),
+        Within::Copies(bounds) => search(Copies { bounds, slip }, without, effort),
     }
 }

@@ -113,4 +113,11 @@ slips! {
     ReadOutlivesReload = "a strict read stays valid when the state that it used is reloaded",
     SerialIsReused = "after a rewind, an owner continues from the stored serial",
     OverlapIsNotDisplaced = "a new serial leaves the claims of overlapping regions valid",
+    OpenSkipsServed = "an open does not compare the storage with the region's served state",
+    OpenSkipsPosition = "an open compares only the epoch of the served state",
+    RefusedOpenRecordsEpoch = "an open records its epoch before it compares the served state",
+    FenceCountsAsOpen = "the epoch of a fence counts as an epoch under which the region was opened",
+    MoveForgetsServed = "a route loses its served state if the region moves again before it is opened",
+    CopyKeepsId = "a copy in another place has the id of its original",
+    CatchUpAddsOne = "a route that is below the storage's epoch rises by one",
 }

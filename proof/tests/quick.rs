@@ -28,7 +28,7 @@ mod sampled {
 
     use metasrv_core_proof::guard::Rule;
     use metasrv_proof::mutation::{
-        COMPARED, HANDED, LEASED, Mutation, REPLICATED, SETTLED, STOPS, TAILED, exhaust,
+        COMPARED, COPIED, HANDED, LEASED, Mutation, REPLICATED, SETTLED, STOPS, TAILED, exhaust,
     };
     use metasrv_proof::ranges::{self, Ranges};
     use metasrv_proof::region::{Bounds, Happens, Region};
@@ -60,6 +60,7 @@ mod sampled {
             exhaust(COMPARED, 2),
             exhaust(HANDED, 2),
             exhaust(REPLICATED, 2),
+            exhaust(COPIED, 2),
             search(Region { bounds: restarts, slip: None }, None, Effort { threads: 2, most: None }),
         ];
         for outcome in outcomes {

@@ -203,6 +203,12 @@ pub use MAX_INITIAL_REGIONS as MOST_REGIONS;
 #[doc(hidden)]
 pub use find_gap_or_overlap as flaw;
 
+/// Returns the number of regions per datanode that a hash keyspace gets by default, and at which automatic merges
+/// stop. Sixteen can be balanced by moving only a few of them. On a bucket, each busy region costs money.
+pub fn regions_per_node(all_have_buckets: bool) -> usize {
+    if all_have_buckets { 2 } else { 16 }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -10,6 +10,7 @@
 pub mod backlog;
 pub mod backoff;
 pub mod balance;
+pub mod catalog;
 pub mod detector;
 pub mod digest;
 pub mod election;
@@ -35,6 +36,7 @@ pub mod placement;
 pub mod procedure;
 pub mod recovery;
 pub mod region_map;
+pub mod served;
 pub mod sharding;
 mod share;
 pub mod stats;

@@ -154,6 +154,15 @@ pub fn plan(saved: &[Claim], stored: &[Claim]) -> Vec<Part> {
     parts
 }
 
+/// Decides the owner of every key of a keyspace from the storage's records alone. Returns the spans in key order, with
+/// `None` for keys that no record has.
+pub fn partition(stored: &[Claim]) -> Vec<(Span, Option<Owner>)> {
+    const UNKNOWN: RegionId = RegionId(0);
+    let everything = Claim::new(UNKNOWN, Epoch(0), Span::new(&[], &[]));
+    let part = |Part { span, owner }| (span, Some(owner).filter(|owner| owner.source() != UNKNOWN));
+    plan(&[everything], stored).into_iter().map(part).collect()
+}
+
 /// Returns the owner of `key`, and the first key of that region. `best` is the record with the highest epoch
 /// that contains the key.
 fn owner<'a>(

@@ -31,9 +31,6 @@ const MIN_AGE_FOR_MERGE: Duration = Duration::from_secs(30 * 60);
 /// Number of regions per datanode at which a keyspace gets no more automatic splits.
 const MAX_REGIONS_PER_NODE: usize = 64;
 
-/// Number of regions per datanode at which a keyspace gets no more automatic merges.
-const MIN_REGIONS_PER_NODE: usize = 16;
-
 /// Number of hot regions, and of oversized regions, per keyspace for which the advice explains why they got
 /// no step.
 const MAX_EXPLAINED_REGIONS: usize = 3;
@@ -243,10 +240,12 @@ impl<'a> Plan<'a> {
         });
         let mut idle: Vec<(u64, usize)> = idle.collect();
         idle.sort_unstable();
-        let least = self.nodes.len().saturating_mul(MIN_REGIONS_PER_NODE);
+        let mut floors: BTreeMap<u64, usize> = BTreeMap::new();
         for (peak, at) in idle {
             let Some([left, right]) = self.entries.get_mut(at..at.saturating_add(2)) else { continue };
             let Some(regions) = self.regions.get_mut(&left.keyspace.id) else { continue };
+            let floor = || merge_floor(left.keyspace, &self.view, self.constraints);
+            let least = *floors.entry(left.keyspace.id).or_insert_with(floor);
             if left.is_planned || right.is_planned || *regions <= least {
                 continue;
             }
@@ -335,4 +334,15 @@ impl<'a> Plan<'a> {
 
 fn is_hot(heat: u64, mean: u64) -> bool {
     heat > mean / 2
+}
+
+/// Returns the number of regions at which a keyspace gets no more automatic merges.
+fn merge_floor(keyspace: &Keyspace, view: &View<'_>, constraints: &Constraints) -> usize {
+    let serves =
+        |node: &NodeId| constraints.served.get(node).is_none_or(|served| served.contains(&keyspace.id));
+    let has_bucket = |node: &NodeId| constraints.members.get(node).is_some_and(|member| member.has_bucket);
+    let own: Vec<NodeId> = view.datanodes.iter().map(|datanode| datanode.node).filter(serves).collect();
+    let all_have_buckets = !own.is_empty() && own.iter().all(has_bucket);
+    let nodes = if all_have_buckets { own.len() } else { view.datanodes.len() };
+    nodes.saturating_mul(crate::keyspace::regions_per_node(all_have_buckets))
 }
