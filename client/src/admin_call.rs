@@ -187,6 +187,30 @@ impl AdminCaller {
         })
     }
 
+    /// Calls one replica with the full time limit. The inner error is the replica's refusal.
+    pub(crate) async fn call_replica_for_answer<T, F>(
+        &self,
+        what: &'static str,
+        addr: &str,
+        call: impl FnOnce(Channel) -> F,
+    ) -> Result<Result<T, ClientError>, ClientError>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        match self.send_to_replica(self.limit, what, addr, call).await {
+            Ok(value) => Ok(Ok(value)),
+            Err(ReplicaCallError::Rejected(status)) => {
+                let refused = || ClientError::Refused(status.message().to_owned());
+                match definitive_error(&status) {
+                    Some(error) => Ok(Err(error)),
+                    None if status.code() == Code::FailedPrecondition => Ok(Err(refused())),
+                    None => Err(ClientError::transport(addr, &status)),
+                }
+            }
+            Err(ReplicaCallError::NoResponse(error)) => Err(error),
+        }
+    }
+
     async fn send_to_replica<T, F>(
         &self,
         limit: Duration,

@@ -67,6 +67,7 @@ mod operations;
 mod probe;
 mod process_end;
 mod read;
+mod recover;
 mod registration;
 mod retry;
 mod route_cache;

@@ -11,9 +11,9 @@ use metasrv_proto::admin::{
     DropRegionRequest, DropRegionResponse, Event, ExplainRegionRequest, ExplainRegionResponse,
     FencingRequest, FencingResponse, GetBalanceRequest, GetBalanceResponse, GetFailoverRequest,
     GetFailoverResponse, ListEventsRequest, ListProceduresRequest, ListProceduresResponse,
-    MigrateRegionRequest, MigrateRegionResponse, RebalanceRequest, RebalanceResponse, SetBalanceRequest,
-    SetFailoverRequest, SetFollowersRequest, SetFollowersResponse, SetMaintenanceRequest,
-    UnpinRegionsRequest, UnpinRegionsResponse,
+    MigrateRegionRequest, MigrateRegionResponse, RebalanceRequest, RebalanceResponse, RecoverRequest,
+    RecoverResponse, SetBalanceRequest, SetFailoverRequest, SetFollowersRequest, SetFollowersResponse,
+    SetMaintenanceRequest, UnpinRegionsRequest, UnpinRegionsResponse,
 };
 use tonic::transport::Channel;
 use tonic::{Response, Status};
@@ -200,6 +200,12 @@ impl OperationsClient {
     pub async fn cancel_procedure(&self, request: CancelProcedureRequest) -> Result<(), ClientError> {
         let call = async |mut stub: Stub<TracedChannel>| stub.cancel_procedure(request.clone()).await;
         self.call_leader("cancel a procedure", Idempotency::NonIdempotent, call).await.map(|_| ())
+    }
+
+    /// Rebuilds the metadata from the datanodes' storages, or only returns the plan. Needs no leader if the store is
+    /// empty. Returns once the plan is stored; the leader then carries it out.
+    pub async fn recover(&self, request: RecoverRequest) -> Result<RecoverResponse, ClientError> {
+        crate::recover::recover(&self.caller, &request).await
     }
 
     /// Returns entries of the event log, oldest first. Needs no leader.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use metasrv_core::id::{Epoch, RegionId};
+use metasrv_core::served::Served;
 use metasrv_proto::admin::KeyRange;
 
 use crate::halves::Halves;
@@ -38,6 +39,12 @@ pub struct Abilities<'a> {
     pub storage_check: Option<&'a dyn StorageCheck>,
     /// Keeps read-only copies of regions current.
     pub following: Option<&'a dyn Following>,
+    /// Keeps the names and drops of keyspaces, for `metactl recover`.
+    pub catalog: Option<&'a dyn Catalog>,
+    /// Reports the durable state of regions, so that an older copy of the storage is noticed.
+    pub progress: Option<&'a dyn Progress>,
+    /// Describes where the storage is.
+    pub storage_origin: Option<&'a StorageOrigin>,
 }
 
 impl<'a> Abilities<'a> {
@@ -77,6 +84,25 @@ impl<'a> Abilities<'a> {
     #[must_use]
     pub fn with_following(self, following: &'a dyn Following) -> Self {
         Abilities { following: Some(following), ..self }
+    }
+
+    /// Adds [`Catalog`], so that `metactl recover` can rebuild the metadata. It also needs [`Recovery`]. Offer both from
+    /// the start.
+    #[must_use]
+    pub fn with_catalog(self, catalog: &'a dyn Catalog) -> Self {
+        Abilities { catalog: Some(catalog), ..self }
+    }
+
+    /// Adds [`Progress`], so that each open gets [`OpenRequest::served`](crate::OpenRequest::served).
+    #[must_use]
+    pub fn with_progress(self, progress: &'a dyn Progress) -> Self {
+        Abilities { progress: Some(progress), ..self }
+    }
+
+    /// Sets the storage's origin. The heartbeat task reads it once, when it is created.
+    #[must_use]
+    pub fn with_storage_origin(self, origin: &'a StorageOrigin) -> Self {
+        Abilities { storage_origin: Some(origin), ..self }
     }
 
     /// Returns [`RemoteStorage::open_time`], within the limit that the SDK accepts. Zero for a local storage.
@@ -135,6 +161,58 @@ impl StoredRegion {
     /// Creates a record with no ranges and no unrecorded writes.
     pub fn new(region: RegionId, epoch: Epoch) -> StoredRegion {
         StoredRegion { region, epoch, ranges: Vec::new(), unrecorded_writes: false }
+    }
+}
+
+/// A set of short words in the storage, from which `metactl recover` learns the names and drops of keyspaces.
+///
+/// metasrv chooses the words. Each has at most 100 lowercase letters, digits and hyphens, so it can be a file name.
+#[async_trait]
+pub trait Catalog: Send + Sync {
+    /// Returns the metasrv installation that the storage belongs to, or 0 if it belongs to none yet.
+    ///
+    /// # Errors
+    /// The storage cannot be read.
+    async fn installation(&self) -> Result<u64, RegionError>;
+
+    /// Returns all entries, in any order.
+    ///
+    /// # Errors
+    /// The storage cannot be read.
+    async fn entries(&self) -> Result<Vec<String>, RegionError>;
+
+    /// Adds an entry durably. The entry may exist already.
+    ///
+    /// # Errors
+    /// The storage cannot be written, or belongs to another installation.
+    async fn add_entry(&self, installation: u64, entry: &str) -> Result<(), RegionError>;
+}
+
+/// Reports how far the writes of each region have reached the storage.
+///
+/// metasrv keeps the newest report, and passes it to the next open as [`OpenRequest::served`](crate::OpenRequest::served).
+pub trait Progress: Send + Sync {
+    /// Returns the durable state of each region that is open for writing. Every later open of an intact storage must
+    /// find at least this state. Called while a heartbeat is being built, so it must not block.
+    fn served(&self) -> Vec<(RegionId, Served)>;
+}
+
+/// Describes where a storage is, and where it came from.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub struct StorageOrigin {
+    /// The storage's URL or path, which operators see. It must not contain a secret.
+    pub location: String,
+    /// Id of the storage that this one was copied from. A snapshot restore or `metactl recover` can adopt such a copy.
+    pub copy_of: Option<String>,
+    /// Whether the storage is a bucket. Keyspaces then get fewer regions by default, because each costs money.
+    pub is_bucket: bool,
+}
+
+impl StorageOrigin {
+    /// Describes a storage that is neither a copy nor a bucket.
+    pub fn new(location: impl Into<String>) -> StorageOrigin {
+        StorageOrigin { location: location.into(), ..StorageOrigin::default() }
     }
 }
 

@@ -3,9 +3,11 @@
 //!
 //! This is the highest of the three layers. It drives `lease` and `instructions`.
 
+mod served;
 mod session;
 mod shared;
 pub(crate) mod shutdown;
 mod storage_checks;
+pub(crate) mod storage_offers;
 pub(crate) mod task;
 mod udp_renewal;

@@ -6,7 +6,7 @@ pub(crate) mod action;
 pub(crate) mod executor;
 pub(crate) mod follower_limits;
 pub(crate) mod mailbox;
-mod queries;
+pub(crate) mod queries;
 pub(crate) mod queue;
 pub(crate) mod region_work;
 mod split_key;

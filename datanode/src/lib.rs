@@ -127,8 +127,8 @@ pub mod testing;
 mod tests;
 
 pub use abilities::{
-    Abilities, FollowOutcome, Following, Recovery, RegionSizes, RemoteStorage, StorageCheck, StoredRegion,
-    TakeOverCheck, TakeOverProposal,
+    Abilities, Catalog, FollowOutcome, Following, Progress, Recovery, RegionSizes, RemoteStorage,
+    StorageCheck, StorageOrigin, StoredRegion, TakeOverCheck, TakeOverProposal,
 };
 pub use clock::SystemClock;
 pub use directory::{DataDirectory, is_local};
@@ -147,8 +147,10 @@ pub use metasrv_client::{
     self as client, CallError, ClientError, ClientTls, MetaClient, MetaClientConfig, NodeInfo, Role, Route,
     RouteCache, Router, proto, tls,
 };
+pub use metasrv_core::catalog::Entry as CatalogEntry;
 pub use metasrv_core::follower::FollowerState;
 pub use metasrv_core::id::{Epoch, Incarnation, RegionId};
+pub use metasrv_core::served::Served;
 pub use metasrv_core::time::{BootTime, Clock};
 pub use metasrv_proto::admin::{DirectoryLock, KeyRange};
 pub use open_request::OpenRequest;

@@ -2,7 +2,8 @@
 
 use metasrv_core::guard::{self, Rule};
 use metasrv_core::id::{Epoch, RegionId};
-use metasrv_proto::admin::{KeyRange, RegionTarget};
+use metasrv_core::served::Served;
+use metasrv_proto::admin::{self, KeyRange, RegionTarget};
 
 use crate::region_server::RegionPart;
 
@@ -33,6 +34,11 @@ pub struct OpenRequest {
     /// data, and take over the remaining data of its source. If the region had already completed that
     /// take-over, it must copy nothing, because the source's values are older than the lost ones.
     pub loss_accepted: bool,
+    /// The newest state of the region that a datanode has reported through [`Progress`](crate::Progress). If the storage
+    /// lacks it, fail with [`RegionError::behind`](crate::RegionError::behind) before you raise the epoch.
+    pub served: Option<Served>,
+    /// The same for the source of the take-over.
+    pub source_served: Option<Served>,
 }
 
 impl OpenRequest {
@@ -47,6 +53,8 @@ impl OpenRequest {
             installation: 0,
             is_upgrade: false,
             loss_accepted: false,
+            served: None,
+            source_served: None,
         }
     }
 
@@ -75,11 +83,14 @@ impl OpenRequest {
     }
 
     pub(crate) fn from_target(target: &RegionTarget, installation: u64, is_upgrade: bool) -> OpenRequest {
+        let from_wire = |served: admin::Served| Served::new(Epoch(served.epoch), served.position);
         let request = OpenRequest {
             range: target.range.clone(),
             installation,
             is_upgrade,
             loss_accepted: target.loss_accepted,
+            served: target.served.map(from_wire),
+            source_served: target.source_served.map(from_wire),
             ..OpenRequest::new(RegionId(target.region_id), Epoch(target.epoch))
         };
         match target.takes_over.as_ref().and_then(RegionPart::from_wire) {

@@ -12,6 +12,9 @@ use crate::open_request::OpenRequest;
 /// largest instruction. The keeper drains it immediately, and senders wait while it is full.
 const EVENT_QUEUE_CAPACITY: usize = 1_024;
 
+/// The start of the message of [`RegionError::behind`]. The released struct cannot gain a field for that case.
+const BEHIND: &str = "the storage is older than metasrv's metadata";
+
 /// The current role of a region on this datanode. Passed to [`RegionServer::set_role`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RegionRole {
@@ -110,6 +113,17 @@ impl RegionError {
             message: format!("another process has opened the region under epoch {newest}"),
             storage_epoch: Some(newest),
         }
+    }
+
+    /// Creates the error for an open that found the storage in an older state than
+    /// [`OpenRequest::served`]. `finding` says what is missing. `metactl status` then offers `metactl recover`.
+    pub fn behind(finding: impl std::fmt::Display) -> RegionError {
+        RegionError::new(format!("{BEHIND}: {finding}"))
+    }
+
+    /// Returns whether [`RegionError::behind`] has created this error.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.message.starts_with(BEHIND)
     }
 
     /// Returns the text for a reply. It is never empty, because metasrv reads an empty error as success.

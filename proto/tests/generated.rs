@@ -41,12 +41,16 @@ const BOXED_FIELDS: [&str; 7] = [
     ".greptime.v1.meta.HeartbeatResponse.mailbox_message",
 ];
 
+/// Messages that keep `Eq` and `Hash`. The generator omits both once a message has a map or a list of messages.
+const HASHED_MESSAGES: [&str; 3] =
+    [".metasrv.v1.NodeLeaseRecord", ".metasrv.v1.Rebuild", ".metasrv.v1.RecoveryRecord"];
+
 /// Methods that were added to a service after its release, as (trait, method). Each gets a default body, so
 /// that older server implementations still compile.
 ///
 /// The generator's own option for defaults does not fit: it applies to all methods, and removes the
 /// associated stream types that those servers name.
-const METHODS_WITH_DEFAULTS: [(&str, &str); 12] = [
+const METHODS_WITH_DEFAULTS: [(&str, &str); 14] = [
     ("Inspection", "read_log"),
     ("KeyValue", "delete"),
     ("KeyValue", "status"),
@@ -54,11 +58,13 @@ const METHODS_WITH_DEFAULTS: [(&str, &str); 12] = [
     ("Operations", "confirm_restore"),
     ("Operations", "fencing"),
     ("Operations", "get_balance"),
+    ("Operations", "recover"),
     ("Operations", "set_balance"),
     ("Operations", "set_followers"),
     ("Operations", "unpin_regions"),
     ("Overview", "list_hot_regions"),
     ("Supervisor", "leave"),
+    ("Supervisor", "offer_storage"),
 ];
 
 /// Regenerates the code and compares it with `src/generated/`. The code is checked in so that building the
@@ -95,6 +101,10 @@ fn generate(out: &Path) -> Result<(), Box<dyn Error>> {
     std::fs::write(out.join("descriptor.bin"), descriptors.encode_to_vec())?;
     std::fs::write(out.join("shapes.rs"), shapes(&descriptors)?)?;
     let mut code = tonic_prost_build::configure().codec_path("crate::codec::QuietCodec").out_dir(out);
+    code = code.btree_map(".metasrv.v1.Rebuild").btree_map(".metasrv.v1.RecoverRequest");
+    for message in HASHED_MESSAGES {
+        code = code.message_attribute(message, "#[derive(Eq, Hash)]");
+    }
     for field in BOXED_FIELDS {
         code = code.boxed(field);
     }

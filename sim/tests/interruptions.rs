@@ -53,6 +53,11 @@ mod sampled {
     }
 
     #[test]
+    fn an_interrupted_recovery_loses_nothing() {
+        interruptions(&["--only", "recover", "--every", "7"]);
+    }
+
+    #[test]
     fn an_interrupted_change_on_a_bucket_loses_nothing() {
         run(env!("CARGO_BIN_EXE_object-interruptions"), &["--every", "7"]);
     }

@@ -95,7 +95,7 @@ async fn doctor_finds_missing_replicas_through_one_address() {
     assert!(!cured.data.contains("missing"), "{cured:?}");
 }
 
-/// Goal: an emptied etcd is one fault, and its cure is last. Method: the printed command restores a snapshot.
+/// Goal: an emptied etcd is one fault, and its cures are last. Method: the printed command restores a snapshot.
 #[tokio::test(flavor = "multi_thread")]
 async fn doctor_reduces_an_emptied_etcd_to_one_fault_and_its_cure() {
     if beside_older("an older doctor lists each consequence as a fault") {
@@ -126,8 +126,11 @@ async fn doctor_reduces_an_emptied_etcd_to_one_fault_and_its_cure() {
 
     let doctor = prints(&cluster.addrs()[0], "doctor", 10, &["BAD installation_missing", "1 fault,"]).await;
     assert!(doctor.data.starts_with("BAD") && doctor.said.is_empty(), "{doctor:?}");
-    let last = doctor.data.lines().last().unwrap().trim().trim_matches('`');
-    let restore = last.strip_prefix("metactl ").expect(last).replace("FILE", &file.display().to_string());
+    assert_eq!(doctor.data.lines().last().unwrap().trim(), "metactl recover");
+    let screen = doctor.data.split_whitespace().collect::<Vec<_>>().join(" ");
+    let restore =
+        screen.split('`').find(|it| it.starts_with("metactl snapshot restore FILE")).expect(&screen);
+    let restore = restore.replace("metactl ", "").replace("FILE", &file.display().to_string());
     for replica in &mut cluster.replicas {
         replica.terminate(LONG).await;
     }

@@ -1,5 +1,6 @@
 //! [`Postgres`]: fencing, and the record of ranges for recovery.
 
+mod catalog;
 mod change_log;
 mod serials;
 
@@ -8,7 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use datanode::shard::{ChangeLog, Claim, Error, KeyRange, KeyspaceKind, PoolStatus, Result, Serials, Store};
-use datanode::{Epoch, Recovery, RegionError, RegionId, StorageCheck, StoredRegion};
+use datanode::{Catalog, Epoch, Recovery, RegionError, RegionId, StorageCheck, StoredRegion};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::SimpleQueryRow;
@@ -282,6 +283,10 @@ impl Store for Postgres {
     }
 
     fn recovery(&self) -> Option<&dyn Recovery> {
+        Some(self)
+    }
+
+    fn catalog(&self) -> Option<&dyn Catalog> {
         Some(self)
     }
 

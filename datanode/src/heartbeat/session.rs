@@ -22,7 +22,7 @@ use crate::heartbeat::udp_renewal::UdpRenewer;
 use crate::instructions::mailbox::OutgoingMessage;
 use crate::lease::followers::FollowerTable;
 use crate::lease::followers::report::ReportKind;
-use crate::lease::region_report::ReportBody;
+use crate::lease::region_report::{BRIEF_REPORT_THRESHOLD, ReportBody};
 use crate::response_handler::{HandleControl, HandlerError, HeartbeatResponseHandler, ResponseContext};
 
 /// Time for which region changes are batched before they are reported. An instruction that opens 1,000
@@ -118,6 +118,14 @@ impl DatanodeSession {
     fn request(&mut self, kind: ReportKind, report: (u64, ReportBody)) -> HeartbeatRequest {
         let handshake = kind == ReportKind::Handshake;
         let (duration_since_epoch, (region_stats, region_set)) = report;
+        let keeper = &self.shared.keeper;
+        // Like statistics, the states take time for every open region.
+        let reports_served = match kind {
+            ReportKind::Handshake => false,
+            ReportKind::Unscheduled => keeper.len() <= BRIEF_REPORT_THRESHOLD,
+            ReportKind::Scheduled => true,
+        };
+        let served = if reports_served { self.shared.served.take(&*keeper.server) } else { Vec::new() };
         HeartbeatRequest {
             duration_since_epoch,
             region_stats,
@@ -130,6 +138,7 @@ impl DatanodeSession {
             rewound_region_ids: if handshake { Vec::new() } else { self.shared.keeper.health.take_rewound() },
             write_health: self.shared.keeper.health.report(self.shared.has_storage_check).map(Box::new),
             storage: self.shared.storage.clone().filter(|_| handshake).map(Box::new),
+            served,
             follower_set: self.follower_set(kind).map(Box::new),
             ..self.base_request()
         }
@@ -203,6 +212,8 @@ impl SessionNode for DatanodeSession {
 
     fn opened(&mut self, stream: &HeartbeatStream) -> impl FnMut(HeartbeatResponse) + Send + 'static {
         self.had_stream = true;
+        self.shared.has_stream.store(true, Ordering::Relaxed);
+        self.shared.served.reset();
         self.supports_digests = stream.understands(Capability::RegionSets);
         self.batch_deadline = None;
         if let Some(followers) = &self.shared.keeper.followers {
@@ -220,6 +231,9 @@ impl SessionNode for DatanodeSession {
         let shared = Arc::clone(&self.shared);
         move |response| {
             tracing::trace!(sequence = response.sequence, "heartbeat response received");
+            if response.region_lease.is_some() {
+                shared.keeper.health.set_storage_changed(response.storage_changed);
+            }
             if response.storage_checks_wanted {
                 shared.keeper.health.note_checks_wanted();
             }
@@ -243,6 +257,7 @@ impl SessionNode for DatanodeSession {
 
     fn lost(&mut self, error: &ClientError, next_after: Option<Duration>) -> ControlFlow<String> {
         self.udp_task = JoinSet::new();
+        self.shared.has_stream.store(false, Ordering::Relaxed);
         // Reconnects are attempted several times a second, so warn only when the cause changes.
         let why = if let ClientError::NobodyReachable { why } = error { why.clone() } else { String::new() };
         let kind = Some((std::mem::discriminant(error), why));

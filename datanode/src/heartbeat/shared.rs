@@ -1,13 +1,15 @@
 //! State shared by the heartbeat task, its session and the UDP renewals.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Mutex};
 
 use metasrv_client::MetaClient;
 use metasrv_proto::admin::{DirectoryLock, RegionStorage};
 use metasrv_proto::meta::NodeInfo;
 use tokio::sync::Notify;
 
+use crate::heartbeat::served::ServedReports;
+use crate::heartbeat::storage_offers::Rejection;
 use crate::lease::alive_keeper::RegionAliveKeeper;
 use crate::response_handler::HandlerGroupExecutor;
 
@@ -30,4 +32,9 @@ pub(crate) struct HeartbeatState {
     pub(crate) handlers: HandlerGroupExecutor,
     pub(crate) streams: AtomicU64,
     pub(crate) udp_enabled: AtomicBool,
+    /// Whether a heartbeat stream is open.
+    pub(crate) has_stream: AtomicBool,
+    /// The latest reason why a replica has not accepted this datanode's installation.
+    pub(crate) rejection: Mutex<Option<Rejection>>,
+    pub(crate) served: ServedReports,
 }

@@ -35,6 +35,9 @@ const LEAVE_REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between local checks whether all regions have moved away.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// Time for which the shutdown waits for the response to the report of the last writes.
+const LAST_REPORT_TIMEOUT: Duration = Duration::from_millis(200);
+
 /// Maximum time that a shutdown waits for followers to close. A follower that is loading may take minutes.
 const CLOSE_FOLLOWERS_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -86,6 +89,7 @@ impl HeartbeatTask {
         let regions = keeper.leader_regions();
         tracing::info!(left = regions.len(), "stopping all writes for the shutdown");
         let ended = timeout_at(until, keeper.end_all_writes()).await;
+        self.report_last_writes(until.min(Instant::now() + LAST_REPORT_TIMEOUT)).await;
         let reported = match ended {
             Ok(()) => self.send_leave_request(true, until.duration_since(Instant::now())).await,
             Err(_) => {
@@ -130,6 +134,17 @@ impl HeartbeatTask {
         };
         let response = client.leave(&request, limit).await.map_err(|error| error.to_string())?;
         if response.why.is_empty() { Ok(()) } else { Err(response.why) }
+    }
+
+    /// Reports the last writes, so that the next open notices a copy of the storage that lacks them.
+    async fn report_last_writes(&self, until: Instant) {
+        while self.has_unreported_writes() && Instant::now() < until {
+            let responses = self.responses();
+            self.keeper().report_now();
+            while self.responses() == responses && Instant::now() < until {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
     }
 }
 

@@ -24,9 +24,11 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::clock::SystemClock;
+use crate::heartbeat::served::ServedReports;
 use crate::heartbeat::session::{DatanodeSession, HeartbeatConfigHandler};
 use crate::heartbeat::shared::HeartbeatState;
-use crate::heartbeat::storage_checks;
+use crate::heartbeat::storage_offers::Rejection;
+use crate::heartbeat::{storage_checks, storage_offers};
 use crate::instructions::action::ActionLimiters;
 use crate::instructions::executor::InstructionExecutor;
 use crate::instructions::follower_limits::FollowerLimits;
@@ -212,12 +214,7 @@ impl HeartbeatTask {
         let incarnation = incarnation.unwrap_or_else(new_incarnation);
         let capabilities = capabilities(&*region_server);
         let has_storage_check = region_server.abilities().storage_check.is_some();
-        let storage = storage.map(|Storage { id, fences }| RegionStorage {
-            id,
-            fences,
-            instance: region_server.abilities().storage_instance.unwrap_or_default().to_owned(),
-            writes_until_refused: Some(fences && region_server.writes_until_refused()),
-        });
+        let storage = storage.map(|storage| describe_storage(storage, &*region_server));
         let keeper =
             Arc::new(RegionAliveKeeper::new(Arc::clone(&region_server), clock, full_report_interval));
         let (event_sender, events) = events;
@@ -245,6 +242,7 @@ impl HeartbeatTask {
             limiters: lanes,
             follower_limits: FollowerLimits::default(),
             follower_tasks: Mutex::default(),
+            named: Mutex::default(),
         };
         let shared = Arc::new(HeartbeatState {
             client,
@@ -261,6 +259,9 @@ impl HeartbeatTask {
             handlers: HandlerGroupExecutor::new(chain),
             streams: AtomicU64::new(0),
             udp_enabled: AtomicBool::new(true),
+            has_stream: AtomicBool::new(false),
+            rejection: Mutex::default(),
+            served: ServedReports::default(),
         });
         let parts = TaskInputs { interval, replies, events, commands: orders, instructions };
         let (stop, end) = (watch::channel(false).0, watch::channel(None).0);
@@ -330,6 +331,17 @@ impl HeartbeatTask {
     /// Returns the metasrv client and the nonce of this process's incarnation.
     pub(crate) fn client_and_nonce(&self) -> (&MetaClient, u64) {
         (&self.shared.client, self.shared.nonce)
+    }
+
+    /// Returns the latest reason why a replica has not accepted this datanode's installation.
+    pub(crate) fn rejection(&self) -> Option<Rejection> {
+        *self.shared.rejection.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether a region's durable state has changed since a heartbeat reported it to the connected leader.
+    pub(crate) fn has_unreported_writes(&self) -> bool {
+        self.shared.has_stream.load(Ordering::Relaxed)
+            && self.shared.served.has_news(&*self.shared.keeper.server)
     }
 
     /// Waits until the task has ended, and returns the reason.
@@ -421,6 +433,7 @@ fn capabilities(server: &dyn RegionServer) -> Vec<i32> {
         abilities.take_over_check.map(|_| Capability::ChecksTakeOvers),
         abilities.recovery.map(|_| Capability::ListsStoredRegions),
         abilities.following.map(|_| Capability::Followers),
+        abilities.catalog.map(|_| Capability::Catalog),
     ];
     offered.into_iter().flatten().map(i32::from).collect()
 }
@@ -473,6 +486,9 @@ async fn run(shared: &Arc<HeartbeatState>, parts: TaskInputs) -> TaskEnd {
     if shared.has_storage_check {
         background.spawn(storage_checks::check_storage(Arc::clone(&shared.keeper)));
     }
+    if shared.storage.is_some() && shared.keeper.server.abilities().catalog.is_some() {
+        background.spawn(storage_offers::run(Arc::clone(shared)));
+    }
     let node = DatanodeSession::new(Arc::clone(shared), replies);
     let mut session = NodeSession::new(shared.client.clone(), node, interval);
     tokio::select! {
@@ -482,5 +498,21 @@ async fn run(shared: &Arc<HeartbeatState>, parts: TaskInputs) -> TaskEnd {
             Ok(()) => TaskEnd::Failed("a background task exited unexpectedly".to_owned()),
             Err(error) => TaskEnd::Failed(format!("a background task failed: {error}")),
         },
+    }
+}
+
+fn describe_storage(Storage { id, fences }: Storage, server: &dyn RegionServer) -> RegionStorage {
+    /// A character has up to four bytes, and metasrv accepts 1,024 bytes.
+    const MAX_LOCATION_CHARS: usize = 256;
+    let abilities = server.abilities();
+    let origin = abilities.storage_origin.cloned().unwrap_or_default();
+    RegionStorage {
+        id,
+        fences,
+        instance: abilities.storage_instance.unwrap_or_default().to_owned(),
+        writes_until_refused: Some(fences && server.writes_until_refused()),
+        location: origin.location.chars().take(MAX_LOCATION_CHARS).collect(),
+        copy_of: origin.copy_of.unwrap_or_default(),
+        is_bucket: origin.is_bucket,
     }
 }

@@ -59,7 +59,7 @@ impl ActionLimiters {
 pub(crate) enum WorkKey {
     /// An instruction, with its term. The term is part of the key because an earlier leader's identical
     /// instruction may be rejected as outdated.
-    Instruction(u64, Action, RegionTarget),
+    Instruction(u64, Action, Box<RegionTarget>),
     /// Closing a region that is no longer routed to this datanode.
     CloseUnrouted,
     /// Closing the source of a take-over. Holds the id and epoch of the region that took over.
@@ -134,7 +134,8 @@ pub(crate) fn decode_instruction(instruction: &Instruction) -> Option<(Action, V
         // Queries are answered directly, without queueing work for a region.
         instruction::Action::FindBound(_)
         | instruction::Action::CheckTakeOver(_)
-        | instruction::Action::ListStoredRegions(_) => return None,
+        | instruction::Action::ListStoredRegions(_)
+        | instruction::Action::UseCatalog(_) => return None,
     };
     Some((action, dedup_targets(targets).into_values().collect()))
 }

@@ -20,6 +20,7 @@ mod follower_task;
 mod following;
 mod opening;
 
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -83,6 +84,8 @@ pub(crate) struct InstructionExecutor {
     pub(crate) limiters: ActionLimiters,
     pub(crate) follower_limits: FollowerLimits,
     pub(crate) follower_tasks: Mutex<JoinSet<()>>,
+    /// The names of keyspaces that this process has added to the storage's catalog, with the epoch of that open.
+    pub(crate) named: Mutex<BTreeMap<String, Epoch>>,
 }
 
 /// Aborts all region tasks when the executor ends or is cancelled.
@@ -157,7 +160,8 @@ impl InstructionExecutor {
     /// reply.
     async fn execute(self: &Arc<Self>, message: &IncomingMessage) -> (Option<Action>, InstructionReply) {
         if let Some(action) = &message.instruction.action
-            && let Some(outcomes) = queries::answer_query(&*self.server, &self.keeper, action).await
+            && let Some(outcomes) =
+                queries::answer_query(&*self.server, &self.keeper, self.client.installation(), action).await
         {
             return (None, InstructionReply { outcomes });
         }
@@ -198,6 +202,7 @@ impl InstructionExecutor {
         let region = RegionId(target.region_id);
         let held = self.keeper.region(region).map_or(Epoch(0), |open| open.epoch());
         let epoch = if result.is_ok() { held.max(Epoch(target.epoch)) } else { held };
+        let storage_is_behind = result.as_ref().is_err_and(RegionError::is_behind);
         let (position, storage_epoch, error) = match result {
             Ok(position) => (position, None, String::new()),
             Err(error) => (0, error.storage_epoch, error.into_message()),
@@ -213,6 +218,7 @@ impl InstructionExecutor {
             error,
             position,
             storage_epoch,
+            storage_is_behind,
             open_time_ms: u32::try_from(open_time.as_millis()).unwrap_or(u32::MAX),
             ..RegionOutcome::default()
         }
@@ -257,7 +263,7 @@ impl InstructionExecutor {
         };
         self.work_queues.submit(
             region,
-            WorkKey::Instruction(term, action, target.clone()),
+            WorkKey::Instruction(term, action, Box::new(target.clone())),
             self.limiter_for(action, target),
             work,
         )

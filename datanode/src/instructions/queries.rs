@@ -1,13 +1,14 @@
-//! Answers the instructions that change no region: `FindBound`, `CheckTakeOver` and `ListStoredRegions`.
+//! Answers the instructions that change no region: `FindBound`, `CheckTakeOver`, `ListStoredRegions` and `UseCatalog`.
 
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use metasrv_core::catalog::Entry;
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_proto::admin::instruction::Action;
 use metasrv_proto::admin::{CheckTakeOver, KeyRange, RegionOutcome, StoredRange};
 
-use crate::abilities::{StoredRegion, TakeOverProposal};
+use crate::abilities::{Catalog, StoredRegion, TakeOverProposal};
 use crate::instructions::region_work::catch_panic;
 use crate::instructions::split_key::{find_bound, find_hot_key};
 use crate::lease::alive_keeper::RegionAliveKeeper;
@@ -30,6 +31,9 @@ const MAX_PAGE_BYTES: usize = 256 << 10;
 /// longest bounds, and is half of the 16 MiB message limit.
 const MAX_REGION_BYTES: usize = 8 << 20;
 
+/// Maximum number of entries in a catalog, which cannot span pages. Each has about 30 bytes.
+const MAX_CATALOG_ENTRIES: usize = 100_000;
+
 /// Upper bound of the encoded size of a region or a range, without the range's keys.
 const ENTRY_BYTES: usize = 48;
 
@@ -37,6 +41,7 @@ const ENTRY_BYTES: usize = 48;
 pub(crate) async fn answer_query(
     server: &dyn RegionServer,
     keeper: &RegionAliveKeeper,
+    installation: u64,
     action: &Action,
 ) -> Option<Vec<RegionOutcome>> {
     let (region_id, outcomes) = match action {
@@ -56,8 +61,19 @@ pub(crate) async fn answer_query(
             (query.region_id, checked.map(|()| vec![accepted]))
         }
         Action::ListStoredRegions(query) => {
-            let page = list_stored_regions(server, RegionId(query.after_region_id));
-            (0, run_with_timeout(LIST_TIMEOUT, "the listing of stored regions", page).await)
+            (0, list_stored_regions(server, RegionId(query.after_region_id)).await)
+        }
+        Action::UseCatalog(query) if query.add.is_empty() => {
+            let outcome = |catalog| vec![RegionOutcome { catalog, ..RegionOutcome::default() }];
+            (0, list_catalog(server).await.map(outcome))
+        }
+        Action::UseCatalog(query) => {
+            let add = run_with_timeout(
+                LIST_TIMEOUT,
+                "the catalog's write",
+                add_entries(server, installation, &query.add),
+            );
+            (0, add.await.map(|()| vec![RegionOutcome::default()]))
         }
         _ => return None,
     };
@@ -83,13 +99,46 @@ async fn run_take_over_check(server: &dyn RegionServer, query: &CheckTakeOver) -
     check.check_take_over(&TakeOverProposal { merge_into, part }).await
 }
 
-async fn list_stored_regions(
+/// Returns one page of the stored regions above `after`.
+pub(crate) async fn list_stored_regions(
     server: &dyn RegionServer,
     after: RegionId,
 ) -> Result<Vec<RegionOutcome>, RegionError> {
     let recovery = server.abilities().recovery;
     let recovery = recovery.ok_or_else(|| RegionError::new("this datanode cannot list its storage"))?;
-    build_page(recovery.stored_regions(after, MAX_PAGE_REGIONS).await?, after)
+    let list = recovery.stored_regions(after, MAX_PAGE_REGIONS);
+    build_page(run_with_timeout(LIST_TIMEOUT, "the listing of stored regions", list).await?, after)
+}
+
+fn catalog(server: &dyn RegionServer) -> Result<&dyn Catalog, RegionError> {
+    server.abilities().catalog.ok_or_else(|| RegionError::new("this datanode's storage has no catalog"))
+}
+
+/// Returns the entries of the storage's catalog that this version knows.
+pub(crate) async fn list_catalog(server: &dyn RegionServer) -> Result<Vec<String>, RegionError> {
+    let mut entries =
+        run_with_timeout(LIST_TIMEOUT, "the listing of the catalog", catalog(server)?.entries()).await?;
+    entries.retain(|entry| Entry::parse(entry).is_some());
+    if entries.len() > MAX_CATALOG_ENTRIES {
+        let count = entries.len();
+        return Err(RegionError::new(format!(
+            "the catalog has {count} entries, more than one reply can hold"
+        )));
+    }
+    Ok(entries)
+}
+
+async fn add_entries(
+    server: &dyn RegionServer,
+    installation: u64,
+    entries: &[String],
+) -> Result<(), RegionError> {
+    let catalog = catalog(server)?;
+    // Parsing keeps an entry from naming a path.
+    for entry in entries.iter().take(MAX_PAGE_REGIONS).filter_map(|entry| Entry::parse(entry)) {
+        catalog.add_entry(installation, &entry.to_string()).await?;
+    }
+    Ok(())
 }
 
 /// Converts the first regions to outcomes, within the limits of a page.

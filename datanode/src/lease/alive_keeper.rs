@@ -253,6 +253,12 @@ impl RegionAliveKeeper {
         self.open_regions().iter().any(|(_, open)| awaited(open))
     }
 
+    /// Returns whether this datanode came back with another storage, while regions are left on its former one and none
+    /// is on the new one. A readiness probe must then fail, so that a rolling restart with a wrong setting stops.
+    pub fn is_storage_changed(&self) -> bool {
+        self.health.is_storage_changed()
+    }
+
     /// Returns the timestamp and region report for a handshake or scheduled heartbeat. The report lists
     /// either all regions, or their digest and the changes since the previous heartbeat.
     pub(crate) fn report(&self, handshake: bool, knows_sets: bool) -> (u64, ReportBody) {

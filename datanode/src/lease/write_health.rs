@@ -71,6 +71,8 @@ struct State {
     unanswered_request: Option<Instant>,
     /// The rewound regions that no heartbeat has listed yet.
     rewound: BTreeSet<RegionId>,
+    /// Whether the last lease came with `storage_changed`.
+    is_storage_changed: bool,
 }
 
 /// Consecutive checks with the same result.
@@ -157,6 +159,16 @@ impl HealthTracker {
     /// Returns the ids of the regions that were rewound since the last call.
     pub(crate) fn take_rewound(&self) -> Vec<u64> {
         std::mem::take(&mut self.state().rewound).into_iter().map(|region| region.0).collect()
+    }
+
+    pub(crate) fn set_storage_changed(&self, is_changed: bool) {
+        if !std::mem::replace(&mut self.state().is_storage_changed, is_changed) && is_changed {
+            tracing::warn!("metasrv knows this datanode with another storage, which may still have regions");
+        }
+    }
+
+    pub(crate) fn is_storage_changed(&self) -> bool {
+        self.state().is_storage_changed
     }
 
     /// Notes a response with `storage_checks_wanted`.

@@ -20,7 +20,8 @@ use super::kind::check_stored;
 use super::region::Region;
 use super::reload::verify_regions;
 use super::server::Server;
-use super::{Error, NodeOptions, Result, Shard};
+use super::{Error, NodeOptions, Result, Shard, Store as _};
+use crate::heartbeat::storage_offers::Rejection;
 use crate::lease::write_health::DECISIVE_CHECKS;
 use crate::{
     FollowerStatus, HeartbeatTask, HeartbeatTaskOptions, NotAdmitted, RegionAliveKeeper, SystemClock,
@@ -99,6 +100,8 @@ impl<S: Shard> Node<S> {
     /// The metasrv leader probes `addr` with an HTTP/2 preface, or with a TLS handshake if metasrv uses TLS. A
     /// proxy or service mesh in front of that port hides a dead process, which switches fast failover off.
     ///
+    /// If the store has regions and metasrv's metadata is empty, the call waits for `metactl recover`.
+    ///
     /// # Errors
     /// The arguments are invalid, metasrv does not respond in time, the store fails its probe, or its rows are
     /// not of [`Shard::KIND`].
@@ -128,6 +131,11 @@ impl<S: Shard> Node<S> {
         options: NodeOptions,
     ) -> Result<Node<S>> {
         options.validate()?;
+        if let Some(catalog) = store.catalog() {
+            // Otherwise the node would join the new installation that replaces an erased one. The probe reports a failure.
+            let bound = timeout(options.start_timeout, catalog.installation()).await;
+            bound.into_iter().flatten().for_each(|installation| client.expect_installation(installation));
+        }
         let server = Arc::new(Server::<S>::new(store, options.clone()));
         let mut task_options = HeartbeatTaskOptions::new(client.clone(), addr, server.clone());
         task_options.info = options.info;
@@ -137,7 +145,7 @@ impl<S: Shard> Node<S> {
         keeper.index_ranges();
         server.keeper.get_or_init(|| Arc::downgrade(&keeper));
         heartbeats.start();
-        wait_for_metasrv(&heartbeats, &client, options.start_timeout).await?;
+        wait_for_metasrv(&heartbeats, &client, &server).await?;
         server.installation.store(client.installation(), Ordering::Relaxed);
         server.probe().await?;
         if let Some(declared) = S::KIND {
@@ -313,23 +321,42 @@ impl<S: Shard> Shared<S> {
     }
 }
 
-async fn wait_for_metasrv(heartbeats: &HeartbeatTask, client: &MetaClient, limit: Duration) -> Result<()> {
-    let answered = async {
-        while heartbeats.responses() == 0 {
-            if heartbeats.has_ended() {
-                return into_result(heartbeats.ended().await);
-            }
-            sleep(START_POLL).await;
+async fn wait_for_metasrv<S: Shard>(
+    heartbeats: &HeartbeatTask,
+    client: &MetaClient,
+    server: &Server<S>,
+) -> Result<()> {
+    let (limit, began) = (server.options.start_timeout, tokio::time::Instant::now());
+    let mut awaits_recovery = false;
+    while heartbeats.responses() == 0 {
+        if heartbeats.has_ended() {
+            return into_result(heartbeats.ended().await);
         }
-        Ok(())
-    };
-    timeout(limit, answered).await.map_err(|_| {
-        let (peers, id) = (client.peers().join(","), client.member_id());
-        Error::Retry(format!(
-            "metasrv at {peers} did not accept datanode {id} within {limit:?}. Check that metasrv is \
-             running, and that no other process uses this id: `metactl --metasrv {peers} node list`"
-        ))
-    })?
+        match heartbeats.rejection() {
+            // `metactl recover` lists the store through this node, so the node must keep running.
+            Some(Rejection::Recoverable) if !std::mem::replace(&mut awaits_recovery, true) => tracing::warn!(
+                "the store belongs to a metasrv installation whose metadata is missing. Waiting for `metactl recover`"
+            ),
+            Some(Rejection::Recoverable) => {}
+            Some(Rejection::OtherInstallation(other)) => {
+                server.installation.store(other, Ordering::Relaxed);
+                server.probe().await?;
+                return Err(Error::Failed(format!(
+                    "metasrv is installation {other:016x}, and this node is not"
+                )));
+            }
+            None if began.elapsed() >= limit => {
+                let (peers, id) = (client.peers().join(","), client.member_id());
+                return Err(Error::Retry(format!(
+                    "metasrv at {peers} did not accept datanode {id} within {limit:?}. Check that metasrv is \
+                     running, and that no other process uses this id: `metactl --metasrv {peers} node list`"
+                )));
+            }
+            None => {}
+        }
+        sleep(START_POLL).await;
+    }
+    Ok(())
 }
 
 fn into_result(end: TaskEnd) -> Result<()> {

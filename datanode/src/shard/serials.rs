@@ -53,6 +53,15 @@ pub trait Serials<Tx>: Send + Sync {
     /// # Errors
     /// The store is unavailable. A replica that may lag counts as unavailable.
     async fn newest_serial(&self, claim: Claim) -> Result<(Epoch, Serial)>;
+
+    /// Returns the epoch and the last serial of the claim that had the region's serial before `claim` renewed it. The
+    /// number is `None` if the store does not know it. An open uses this to report a rewind that no owner has noticed.
+    ///
+    /// # Errors
+    /// The store is unavailable.
+    async fn previous_serial(&self, claim: Claim) -> Result<(Epoch, Option<u64>)> {
+        Ok((claim.epoch, None))
+    }
 }
 
 /// The serial of a claim.

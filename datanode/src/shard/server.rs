@@ -18,8 +18,8 @@ use super::metrics::{Metrics, Operation};
 use super::region::Region;
 use super::{Claim, Error, KeyRange, KeyspaceKind, NodeOptions, Result, Serial, Serials, Shard, Store};
 use crate::{
-    Abilities, Following, OpenAs, OpenOptions, OpenRequest, Position, RegionAliveKeeper, RegionError,
-    RegionRole, RegionServer, RegionStat, Storage, StorageCheck,
+    Abilities, Following, OpenAs, OpenOptions, OpenRequest, Position, Progress, RegionAliveKeeper,
+    RegionError, RegionRole, RegionServer, RegionStat, Served, Storage, StorageCheck,
 };
 
 /// Time limit for each commit that claims a region when it is opened.
@@ -186,6 +186,24 @@ impl<S: Shard> Server<S> {
         }
     }
 
+    /// Reports a rewind if the store lacks the state that the previous owner has served. A rewind is a routine result of
+    /// a database's failover, so the region opens anyway.
+    async fn report_rewind(&self, claim: Claim, served: Option<Served>) {
+        let served = served.filter(|served| served.epoch < claim.epoch);
+        let Some((serials, served)) = self.store.serials().zip(served) else { return };
+        let previous =
+            within(PROBE_TIMEOUT, "reading the previous serial", serials.previous_serial(claim)).await;
+        let Ok((epoch, number)) = previous else { return };
+        if served.is_missing_from(Served::new(epoch, number.unwrap_or(u64::MAX))) {
+            tracing::error!(region = %claim.region, "the store has lost commits since the region was last open");
+            self.keeper
+                .get()
+                .and_then(Weak::upgrade)
+                .iter()
+                .for_each(|keeper| keeper.health.note_rewind(claim.region));
+        }
+    }
+
     pub(super) fn remove(&self, id: RegionId) -> Option<Arc<Region<S>>> {
         let removed = self.regions.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
         removed.inspect(|region| region.close())
@@ -236,14 +254,18 @@ impl<S: Shard> RegionServer for Server<S> {
         let Some(range) = range else { return Ok(()) };
         let (serial, _) = self.renew_serial(claim, range, CLAIM_TIMEOUT).await?;
         let region = Region::new(claim, range.clone(), serial, self.options.max_queued_writes);
-        let promoted = match copy {
-            Some(copy) => Box::pin(self.promote(&copy, claim, range, serial)).await,
-            None => None,
+        let load = async {
+            let promoted = match copy {
+                Some(copy) => Box::pin(self.promote(&copy, claim, range, serial)).await,
+                None => None,
+            };
+            match promoted {
+                Some(state) => Ok(Some(state)),
+                None => self.load(claim, range, serial).await,
+            }
         };
-        let state = match promoted {
-            Some(state) => Some(state),
-            None => self.load(claim, range, serial).await?,
-        };
+        let (state, ()) = tokio::join!(Box::pin(load), Box::pin(self.report_rewind(claim, request.served)));
+        let state = state?;
         // A region without a state is reloaded by its next request, or by `verify_regions`.
         if let Some(state) = state {
             region.set_state(state);
@@ -284,7 +306,9 @@ impl<S: Shard> RegionServer for Server<S> {
     fn abilities(&self) -> Abilities<'_> {
         let storage_check = self.has_check().then_some(self as &dyn StorageCheck);
         let following = self.log().map(|_| self as &dyn Following);
-        Abilities { recovery: self.store.recovery(), storage_check, following, ..Abilities::default() }
+        let progress = self.store.serials().map(|_| self as &dyn Progress);
+        let (recovery, catalog) = (self.store.recovery(), self.store.catalog());
+        Abilities { recovery, catalog, progress, storage_check, following, ..Abilities::default() }
     }
 
     fn takes_ranges(&self) -> bool {
@@ -300,6 +324,14 @@ impl<S: Shard> RegionServer for Server<S> {
             Some((serials, owned)) => self.confirm(serials, &owned).await?,
             None => self.store.newest_epoch(region).await?,
         })
+    }
+}
+
+impl<S: Shard> Progress for Server<S> {
+    fn served(&self) -> Vec<(RegionId, Served)> {
+        let served =
+            |region: &Arc<Region<S>>| (region.claim.region, Served::new(region.claim.epoch, region.serial()));
+        self.regions().iter().map(served).collect()
     }
 }
 

@@ -5,7 +5,7 @@ use metasrv_proto::admin::KeyRange;
 
 use super::error::Result;
 use super::{ChangeLog, KeyspaceKind, Serials};
-use crate::{Recovery, StorageCheck};
+use crate::{Catalog, Recovery, StorageCheck};
 
 /// A process's claim to be the only writer of a region.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -110,6 +110,11 @@ pub trait Store: Send + Sync + 'static {
     /// before you restore a snapshot of metasrv: metasrv cannot fence regions that were created after the
     /// snapshot.
     fn recovery(&self) -> Option<&dyn Recovery> {
+        None
+    }
+
+    /// Returns the store's catalog, if it has one. `metactl recover` needs it, together with [`recovery`](Store::recovery).
+    fn catalog(&self) -> Option<&dyn Catalog> {
         None
     }
 

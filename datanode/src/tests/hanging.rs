@@ -49,6 +49,7 @@ impl Bench {
             follower_limits: Default::default(),
             follower_tasks: Default::default(),
             limiters: ActionLimiters::new(None),
+            named: Default::default(),
         };
         let running = tokio::spawn(executor.run(receiver));
         Bench { server, keeper, handler: InstructionHandler { commands: sender }, replies, running }

@@ -91,17 +91,17 @@ kinds! {
     /// trying to connect.
     OtherInstallation = "other_installation" Bad
         "node belongs to another installation"
-        "If etcd was emptied or replaced, stop all replicas and restore a snapshot with `metactl snapshot \
-         restore` (docs/operate/backup.md). Otherwise, point the node at its own cluster, or restart it with an empty \
-         --data directory to join this one.";
+        "If etcd was emptied or replaced, run `metactl recover`, or `metactl snapshot restore` \
+         (docs/operate/backup.md). Otherwise, point the node at its own cluster, or restart it with an empty \
+         --data directory and an empty storage to join this one.";
     /// The metadata store should contain a record with the id of this installation (deployment) of metasrv,
     /// but that record is missing. Either the metadata store was emptied, or the replica is connected to the
     /// wrong metadata store.
     InstallationMissing = "installation_missing" Bad
         "installation is missing from the store"
-        "If --etcd-endpoints or --prefix is wrong, correct it. If etcd lost its data, stop all replicas and \
-         restore a snapshot with `metactl snapshot restore` (docs/operate/backup.md). To discard the old cluster \
-         instead, restart the replicas with --new-installation.";
+        "If --etcd-endpoints or --prefix is wrong, correct it. To discard the old cluster, restart the replicas \
+         with --new-installation. If etcd lost its data, use `metactl snapshot restore` (docs/operate/backup.md), \
+         or rebuild the metadata from the storage.";
     /// Two running datanodes use the same node id.
     DuplicateNodeId = "duplicate_node_id" Bad
         "two datanodes use the same id"
@@ -243,6 +243,17 @@ kinds! {
     RestoreUnconfirmed = "restore_unconfirmed" Warning
         "restore may have hidden newer writes"
         "Check the data as docs/operate/backup.md describes, then confirm the restore.";
+    /// The leader is changing the routes to match the storage, and has not finished.
+    RecoveryPending = "recovery_pending" Bad
+        "metadata is being rebuilt from the storage"
+        "Keep a datanode of each storage running. The leader finishes automatically. To cancel a recovery that \
+         waits for a lost storage, run `metactl snapshot confirm`.";
+    /// A datanode came back with another storage, while regions are left on its former one. The datanode is not
+    /// ready.
+    StorageChanged = "storage_changed" Warning
+        "datanode came back with another storage"
+        "Restart the datanode with its former storage. If the change is intended, the warning ends when the new \
+         storage has a region.";
 }
 
 impl Kind {
@@ -255,6 +266,7 @@ impl Kind {
                 Some(format!("metactl keyspace set {keyspace} --zones any"))
             }
             Kind::StorageDown => Some("metactl failover resume --for 10m".to_owned()),
+            Kind::InstallationMissing => Some("metactl recover".to_owned()),
             Kind::FleetUneven => Some("metactl balance on".to_owned()),
             Kind::RestoreHeld | Kind::RestoreUnconfirmed => Some("metactl snapshot confirm".to_owned()),
             _ => None,
@@ -330,6 +342,11 @@ impl Conditions {
         if over.is_some() {
             tracing::info!(condition = kind.name(), subject, "condition cleared");
         }
+    }
+
+    /// Clears the conditions of this kind for all subjects.
+    pub fn clear_all(&self, kind: Kind) {
+        self.lock().retain(|(of, _), _| *of != kind);
     }
 
     /// Returns all active conditions, ordered by kind.

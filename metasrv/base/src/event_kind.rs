@@ -181,6 +181,11 @@ event_kinds! {
     /// The metadata was restored from a snapshot. The event's `actor` is the `USER@HOST` that ran `metactl
     /// snapshot restore`.
     StoreRestored = "store_restored";
+    /// An operator ran `metactl recover`, or the leader found newer ranges in a storage than in its routes. The
+    /// leader now changes the routes to match the storage.
+    RecoveryStarted = "recovery_started";
+    /// The routes match the storage again, after the event `recovery_started`.
+    RecoveryFinished = "recovery_finished";
     /// An operator ran `metactl snapshot confirm`. The command clears the warnings about a restore from a
     /// snapshot, and unblocks any keys that the leader had blocked since the restore.
     RestoreConfirmed = "restore_confirmed";

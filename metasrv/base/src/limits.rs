@@ -192,8 +192,10 @@ pub fn check_body(request: &HeartbeatRequest, node: &NodeKey) -> Result<(), Stat
         check_length("directory_lock.boot_id", &lock.boot_id, MAX_NAME_BYTES)?;
     }
     if let Some(storage) = &request.storage {
-        check_length("storage.id", &storage.id, MAX_NAME_BYTES)?;
-        check_length("storage.instance", &storage.instance, MAX_NAME_BYTES)?;
+        check_storage(storage)?;
+    }
+    if request.served.len() > MAX_SERVED_REGIONS {
+        return Err(exceeded("served", MAX_SERVED_REGIONS, request.served.len()));
     }
     if let Some(set) = &request.region_set {
         check_region_set(request, set, node)?;
@@ -338,6 +340,23 @@ pub fn foreign_frontend_id(node: &NodeKey) -> Status {
         "header.member_id",
         format!("{} was not assigned by metasrv. Send 0, and use the id in the response", node.id),
     )
+}
+
+/// Maximum number of regions whose durable state one heartbeat reports.
+const MAX_SERVED_REGIONS: usize = 1_000;
+
+/// Maximum length of a storage's location, in bytes.
+const MAX_LOCATION_BYTES: usize = 1_024;
+
+/// Checks the lengths in a datanode's description of its storage.
+///
+/// # Errors
+/// The status names the field that is too long.
+pub fn check_storage(storage: &metasrv_proto::admin::RegionStorage) -> Result<(), Status> {
+    check_length("storage.id", &storage.id, MAX_NAME_BYTES)?;
+    check_length("storage.instance", &storage.instance, MAX_NAME_BYTES)?;
+    check_length("storage.copy_of", &storage.copy_of, MAX_NAME_BYTES)?;
+    check_length("storage.location", &storage.location, MAX_LOCATION_BYTES)
 }
 
 #[cfg(test)]

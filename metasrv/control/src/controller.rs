@@ -123,6 +123,7 @@ impl Controller {
                 answer(reply, Ok(view::scheduling_of_all(cx, cx.leader.clock().now())))
             }
             LeaderRequest::FenceDropped(regions, reply) => monitors.dropped_regions.fence(cx, regions, reply),
+            LeaderRequest::RecordDrops(entries, reply) => monitors.dropped_regions.record(cx, entries, reply),
         }
     }
 

@@ -186,6 +186,7 @@ impl Failover {
         if now >= self.report_at {
             self.report_at = now + REPORT_INTERVAL;
             cx.leader.report_unserved(now);
+            cx.leader.check_storages(now);
             cx.leader.report_unreadable_records(now);
         }
         let mut gone = cx.lost_nodes.clone();

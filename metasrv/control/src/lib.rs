@@ -18,3 +18,10 @@ mod state;
 pub use commands::diagnosis::explain::health_name;
 pub use controller::{ActiveLeader, lead};
 pub use monitors::history;
+
+/// The recovery of the metadata from the storages.
+pub mod recover {
+    pub use crate::context::storage_calls::add_page;
+    pub use crate::monitors::recovery::plan::{Metadata, Plan, StorageContent, plan, ranges};
+    pub use crate::monitors::recovery::rebuild::recover;
+}

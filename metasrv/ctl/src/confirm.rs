@@ -58,7 +58,8 @@ pub fn prompt(question: &str) -> Result<(), Failure> {
     if is_yes(&answer) { Ok(()) } else { Err(Failure::new(Exit::Failed, "cancelled: nothing was changed")) }
 }
 
-fn needs_yes_flag(question: &str) -> Failure {
+/// Returns the failure for a question that cannot be asked.
+pub fn needs_yes_flag(question: &str) -> Failure {
     Failure::new(
         Exit::Usage,
         format!("this command needs confirmation, and there is no terminal: {question}"),

@@ -38,6 +38,7 @@ mod names;
 mod node;
 mod output;
 mod procedure;
+mod recover;
 mod region;
 mod route;
 mod session;
@@ -197,6 +198,7 @@ async fn run_with_session(command: Command, global: &GlobalArgs) -> Result<(), F
         }
         Command::Why { command: WhyCommand::Region { region } } => why::region(&session, region).await,
         Command::Plan { command: PlanCommand::Drain { which } } => node::drain::plan(&session, which).await,
+        Command::Recover(args) => recover::run(&session, args, global).await,
         Command::Fsck(_) => fsck::check(&session).await,
         Command::Wait { condition } => wait::wait_for_condition(&session, condition).await,
         // These commands do not use the session.

@@ -38,6 +38,9 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time limit for a long-running command, such as `node drain --wait`, without `--timeout`.
 const LONG_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// Time limit for a call that lists whole storages, without `--timeout`.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+
 /// The client, output format and deadline of a running command.
 pub struct Session {
     /// The client that discovers the replicas and the leader.
@@ -175,6 +178,11 @@ impl Session {
     /// replica.
     pub fn operations_with_short_timeout(&self) -> OperationsClient {
         self.client.operations().with_deadline(self.time_left().min(self.client.config().timeouts.ask))
+    }
+
+    /// Returns an operations client for a call that lists whole storages. Without `--timeout`, it may take minutes.
+    pub fn operations_for_listing(&self) -> OperationsClient {
+        self.client.operations().with_deadline(self.timeout_flag.unwrap_or(LISTING_TIMEOUT))
     }
 
     /// Returns the time available for one call.

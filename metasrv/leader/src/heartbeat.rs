@@ -62,6 +62,14 @@ pub struct Handshake<'a> {
     pub takes_followers: bool,
     /// Whether the process can report a region's hottest key.
     pub reports_hot_keys: bool,
+    /// The storage's URL or path. Empty if not reported.
+    pub location: &'a str,
+    /// Id of the storage that this one was copied from. Empty if it is no copy.
+    pub copy_of: &'a str,
+    /// Whether the storage is a bucket.
+    pub is_bucket: bool,
+    /// Whether the process can use the catalog of its storage.
+    pub has_catalog: bool,
 }
 
 impl Handshake<'_> {
@@ -77,6 +85,14 @@ impl Handshake<'_> {
         node.checks_take_overs = self.checks_take_overs;
         node.lists_stored_regions = self.lists_stored_regions;
         node.takes_followers = Some(self.takes_followers);
+        let known = &*node.storage_info;
+        if (&*known.location, &*known.copy_of, known.is_bucket, known.has_catalog)
+            != (self.location, self.copy_of, self.is_bucket, self.has_catalog)
+        {
+            let info = &mut *node.storage_info;
+            (info.location, info.copy_of) = (self.location.to_owned(), self.copy_of.to_owned());
+            (info.is_bucket, info.has_catalog) = (self.is_bucket, self.has_catalog);
+        }
         if node.hot_keys.is_some() != self.reports_hot_keys {
             node.hot_keys = self.reports_hot_keys.then(Default::default);
         }
@@ -160,7 +176,7 @@ impl Leader {
                 AdmissionStatus::Admissible => {
                     let (done, recorded) = oneshot::channel();
                     let (addr, lock, storage) = (addr.to_owned(), lock.cloned(), handshake.storage.into());
-                    let instance = handshake.instance.to_owned();
+                    let (instance, location) = (handshake.instance.to_owned(), handshake.location.to_owned());
                     let request = RegistrarRequest::Record {
                         node: *node,
                         process,
@@ -168,6 +184,7 @@ impl Leader {
                         lock,
                         storage,
                         instance,
+                        location,
                         done,
                     };
                     if self.writer.registrar.try_send(request).is_err() {
@@ -257,6 +274,7 @@ impl Leader {
         if let Some(mut entry) = self.nodes.get_mut(node) {
             entry.udp_session = None;
             entry.heartbeats.iter_mut().for_each(Heartbeats::stream_ended);
+            self.save_states(node, &mut entry);
         }
         if self.leadership.fencing.is_relied_on() {
             // Wake the control loop so that it probes the node's port immediately.
@@ -305,6 +323,7 @@ impl Leader {
             let recorded = entry.holder.current().filter(|recorded| nonce != 0 && recorded.nonce == nonce);
             let Some(ended) = recorded else { return Ok(None) };
             entry.holder.certify_end(ended);
+            self.save_states(node, &mut entry);
             ended
         };
         tracing::info!(
@@ -349,6 +368,8 @@ pub struct ListGrant {
     pub lease: Duration,
     /// Whether the process may keep writing after the leases expire.
     pub until_refused: bool,
+    /// Whether the node came back with another storage.
+    pub storage_changed: bool,
 }
 
 /// The leader's decision for a heartbeat that carries a digest of its regions.
@@ -379,6 +400,8 @@ pub struct SetRenewal {
     pub lease: Duration,
     /// Whether the process may keep writing after the leases expire.
     pub until_refused: bool,
+    /// Whether the node came back with another storage.
+    pub storage_changed: bool,
 }
 
 impl Leader {
@@ -399,6 +422,7 @@ impl Leader {
             to_open,
             lease: self.leadership.timing.region_lease,
             until_refused: self.allows_past_lease(entry),
+            storage_changed: entry.storage_info.is_changed,
         })
     }
 
@@ -440,6 +464,7 @@ impl Leader {
             to_open: self.plan_openings(node, entry, decision.open, decision.ahead, now),
             lease: self.leadership.timing.region_lease,
             until_refused: self.allows_past_lease(entry),
+            storage_changed: entry.storage_info.is_changed,
         })
     }
 
@@ -500,8 +525,8 @@ impl Leader {
         let timeout = self.nodes.heartbeat_interval().saturating_mul(3);
         open.retain(|wanted| !entry.deferred.contains(&wanted.region));
         let to_open = entry.openings.next(open, timeout, now);
-        if !ahead.is_empty() && !entry.recording {
-            self.request_epoch_raise(node, entry, ahead);
+        if !ahead.is_empty() {
+            self.catch_up(node, entry, ahead);
         }
         to_open
     }
@@ -517,18 +542,6 @@ impl Leader {
         node.regions
             .granted_at(&region)
             .is_some_and(|granted| now.since(granted) < self.leadership.timing.region_lease)
-    }
-
-    /// Requests higher route epochs for regions that a node holds under a newer epoch than their routes. This
-    /// happens after the store was rolled back.
-    fn request_epoch_raise(&self, node: &NodeKey, entry: &mut Node, ahead: Vec<Reported>) {
-        tracing::warn!(
-            term = %self.leadership.term, %node, regions = ahead.len(),
-            "datanode holds regions with higher epochs than their routes, so the store was rolled back; raising the epochs"
-        );
-        if self.writer.registrar.try_send(RegistrarRequest::RaiseAbove { node: *node, held: ahead }).is_ok() {
-            entry.recording = true;
-        }
     }
 }
 

@@ -15,9 +15,10 @@ use std::time::Duration;
 
 use metasrv_base::clock::wall_clock_ms;
 use metasrv_base::format::{format_list, format_named, unknown_zones_warning};
+use metasrv_core::catalog::{Entry, drop_epoch};
 use metasrv_core::grant::Reported;
 use metasrv_core::id::{ClusterId, Epoch, NodeKey, RegionId, Role};
-use metasrv_core::keyspace::{even_bounds, ranges};
+use metasrv_core::keyspace::{even_bounds, ranges, regions_per_node};
 use metasrv_core::placement::{is_allowed, serves};
 use metasrv_proto::admin::{
     ConfigureKeyspaceRequest, KeyRange, Keyspace, KeyspaceRecord, KeyspaceSettings, KeyspaceState,
@@ -35,6 +36,7 @@ use super::leader::Leader;
 use super::node::MAX_DELETIONS_PER_TXN;
 use super::node_state::Node;
 use super::regions::{CreateError, NewRegions, RelocateError};
+use super::route_edits::RouteEdit;
 use crate::mailbox::Pushers;
 
 /// Maximum number of keyspaces in one installation.
@@ -42,10 +44,6 @@ const MAX_KEYSPACES: usize = 1_000;
 
 /// Maximum number of regions in all keyspaces together. This is the largest size that was benchmarked.
 const MAX_KEYSPACE_REGIONS: usize = 1_000_000;
-
-/// Default number of regions per datanode in a hash keyspace. Enough to balance load by moving only a few of
-/// them.
-const DEFAULT_REGIONS_PER_NODE: usize = 16;
 
 /// Delay before retrying the deletion of a partly created or partly dropped keyspace.
 const CLEANUP_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -119,6 +117,20 @@ impl Leader {
         }
         if known.len() >= MAX_KEYSPACES {
             return Err(KeyspaceError::TooMany);
+        }
+        if hashed == Some(0) {
+            // The default depends on the storages, which a new leader learns when the datanodes reconnect.
+            let anywhere = NewRegions {
+                cluster,
+                on: None,
+                count: 1,
+                group: &name,
+                reason: "",
+                ranges: &[],
+                zones: &[],
+                followers: 0,
+            };
+            self.wait_for_known_nodes(pushers, &anywhere).await;
         }
         let bounds = match hashed {
             None => bounds,
@@ -296,6 +308,39 @@ impl Leader {
         self.delete_keyspace(&mut known, name).await
     }
 
+    /// Brings a keyspace back from the storage: writes its record and the routes that cover it in one transaction.
+    /// Does nothing if the name is taken.
+    ///
+    /// # Errors
+    /// The transaction failed.
+    pub async fn recover_keyspace(
+        &self,
+        name: &str,
+        range: &KeyRange,
+        routes: &[RouteEdit],
+        events: Vec<StoredEvent>,
+    ) -> Result<(), RelocateError> {
+        let mut known = self.keyspaces.records.lock().await;
+        if known.contains_key(name) {
+            return Ok(());
+        }
+        let value = KeyspaceRecord {
+            id: range.keyspace_id,
+            hashed: range.hashed,
+            state: KeyspaceState::Ready.into(),
+            created_at_ms: wall_clock_ms(),
+            reason: "recovered from the storage".to_owned(),
+            term: self.term().0,
+            settings: None,
+        };
+        let change = Change::Put { key: self.writer.keys.keyspace(name), value: record::encode(&value) };
+        let revision =
+            self.edit_routes_with(routes, Some(Write { change, expected_mod_revision: 0 }), events).await?;
+        known.insert(name.to_owned(), Versioned { value, revision });
+        self.keyspaces.refresh_cache(&known);
+        Ok(())
+    }
+
     /// Deletes keyspaces that earlier terms left partly created or partly dropped. Retries until all are
     /// gone.
     pub(super) async fn clean_up_keyspaces(&self) {
@@ -331,8 +376,10 @@ impl Leader {
     fn default_region_count(&self, cluster: ClusterId, name: &str) -> usize {
         let of_cluster = |node: &NodeKey| node.role == Role::Datanode && node.cluster == cluster;
         let counts = |node: &Node| !node.is_dead() && serves(&node.keyspaces, name);
-        let nodes = self.nodes.iter().filter(|entry| of_cluster(entry.key()) && counts(entry)).count();
-        nodes.max(1).saturating_mul(DEFAULT_REGIONS_PER_NODE).min(metasrv_core::keyspace::MAX_INITIAL_REGIONS)
+        let nodes = self.nodes.iter().filter(|entry| of_cluster(entry.key()) && counts(entry));
+        let buckets: Vec<bool> = nodes.map(|entry| entry.storage_info.is_bucket).collect();
+        let per_node = regions_per_node(!buckets.is_empty() && !buckets.contains(&false));
+        buckets.len().max(1).saturating_mul(per_node).min(metasrv_core::keyspace::MAX_INITIAL_REGIONS)
     }
 
     async fn write_keyspace(
@@ -356,6 +403,12 @@ impl Leader {
     /// Drops all regions of a keyspace, then its record.
     async fn delete_keyspace(&self, known: &mut KeyspaceRecords, name: &str) -> Result<usize, KeyspaceError> {
         let Some(Versioned { value: record, revision }) = known.get(name).cloned() else { return Ok(0) };
+        let regions = self.keyspace_regions(record.id);
+        if let Some(epoch) = regions.iter().map(|(.., epoch)| drop_epoch(*epoch)).max() {
+            // The state of the record already keeps the keyspace from being used again.
+            let entry = Entry::KeyspaceDropped(record.id, epoch);
+            self.record_drops(regions.iter().map(|(node, region, _)| (*node, *region, entry.clone()))).await;
+        }
         let mut dropped = 0_usize;
         for _ in 0..MAX_DROP_ATTEMPTS {
             let regions = self.keyspace_regions(record.id);

@@ -37,6 +37,8 @@ mod resign;
 mod route_edits;
 mod skipped_record;
 mod sparse;
+mod storage_changes;
+mod storage_info;
 mod takeover;
 mod term;
 mod term_writer;
@@ -72,6 +74,7 @@ pub use recovery_status::RecoveryStatus;
 pub use regions::{CreateError, NewRegions, RelocateError, no_candidate_reason};
 pub use resign::{NextTerm, Resignation, SuccessionError, hand_over, resign};
 pub use route_edits::RouteEdit;
+pub use storage_info::{FormerStorage, StorageInfo, name_storage};
 pub use takeover::{
     BalanceTiming, Candidate, LoadedState, PendingWork, PreparedTerm, StartedLeader, TakeoverError,
     build_state, take_over,

@@ -1,7 +1,7 @@
 //! The channel from the leader to its control loop: wake-ups, requests, and the error type shared by all
 //! commands.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -54,6 +54,8 @@ pub enum LeaderRequest {
     ListScheduling(Reply<BTreeMap<NodeKey, NodeScheduling>>),
     /// Fences the last writers of dropped regions. Each entry has the writer, the region and its last epoch.
     FenceDropped(Vec<(NodeKey, RegionId, Epoch)>, Reply<()>),
+    /// Adds entries to the catalogs of the storages with these ids.
+    RecordDrops(BTreeMap<Arc<str>, BTreeSet<String>>, Reply<()>),
 }
 
 /// The scheduling state of one datanode, as tracked by the control loop.

@@ -9,10 +9,11 @@
 mod hot_regions;
 mod port_probe;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dashmap::Entry;
+use metasrv_core::catalog;
 use metasrv_core::detector::Health;
 use metasrv_core::failover::{Evidence, Release, release};
 use metasrv_core::id::{Epoch, Incarnation, NodeKey, RegionId};
@@ -234,9 +235,13 @@ impl Leader {
                 return Err(error.into());
             }
         }
-        let mut to_fence = Vec::new();
+        let (mut to_fence, mut to_record) = (Vec::new(), Vec::new());
         for (node, region, epoch) in regions {
             if let Some(mut entry) = self.nodes.get_mut(node) {
+                if entry.regions.get(region).is_some_and(|route| route.range().is_none()) {
+                    let entry_of_drop = catalog::Entry::RegionDropped(*region, catalog::drop_epoch(*epoch));
+                    to_record.push((*node, *region, entry_of_drop));
+                }
                 if self.is_storage_fenced(&entry) && *entry.storage_of(*region) == *entry.storage {
                     to_fence.push((*node, *region, *epoch));
                     // A merged-away region is fenced only when its neighbour takes over its keys, which may
@@ -260,7 +265,32 @@ impl Leader {
         {
             tracing::warn!(%error, "failed to fence dropped regions, so their last writers may still write");
         }
+        self.record_drops(to_record.into_iter()).await;
         Ok(())
+    }
+
+    /// Adds entries to the catalogs of the storages that hold these regions. Without its entry, a recovery brings a
+    /// dropped region back, which loses nothing. So a failure does not stop the drop.
+    pub(crate) async fn record_drops(
+        &self,
+        drops: impl Iterator<Item = (NodeKey, RegionId, catalog::Entry)>,
+    ) {
+        let mut by_storage: BTreeMap<Arc<str>, BTreeSet<String>> = BTreeMap::new();
+        for (node, region, entry) in drops {
+            let Some(known) = self.nodes.get(&node) else { continue };
+            let named = known.regions.get(&region).and_then(|route| route.attributes.storage.clone());
+            by_storage
+                .entry(named.unwrap_or_else(|| Arc::clone(&known.storage)))
+                .or_default()
+                .insert(entry.to_string());
+        }
+        by_storage.retain(|storage, _| !storage.is_empty());
+        if !by_storage.is_empty()
+            && let Err(error) =
+                self.control.request(|reply| LeaderRequest::RecordDrops(by_storage, reply)).await
+        {
+            tracing::warn!(%error, "failed to record a drop in the storage");
+        }
     }
 
     /// Removes a node that has no regions and is not connected. `order` writes the operator setting that

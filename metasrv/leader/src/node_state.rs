@@ -23,6 +23,7 @@ use super::fencing::PastLeaseTracker;
 use super::follower_reports::FollowerReports;
 use super::loads::{BusiestRegions, NodeLoads, SharedHotKeyCache};
 use super::sparse::{Empty, Sparse};
+use super::storage_info::StorageInfo;
 use super::throughput::Throughput;
 use super::write_health::NodeHealth;
 
@@ -113,6 +114,8 @@ pub struct Node {
     pub storage: Arc<str>,
     /// The file systems on which the node's processes access their storage. `None` if not reported.
     pub instances: Option<Box<StorageInstances>>,
+    /// The description of the storage, and the states of the node's regions there.
+    pub storage_info: Sparse<StorageInfo>,
     /// Until this time, silence shorter than a lease does not mark the node as lost. Set when the node takes
     /// over regions from a datanode that was marked lost that way.
     pub trusted_until: BootTime,
@@ -281,6 +284,7 @@ impl Node {
             keyspaces: self.keyspaces.clone(),
             max_regions: self.max_regions,
             port_has_tls: self.port_has_tls,
+            served: self.saved_states(),
         }
     }
 

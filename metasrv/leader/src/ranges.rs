@@ -117,6 +117,8 @@ impl Leader {
             reason: reason.to_owned(),
             takes_over: Some(Arc::new(part)),
             bound_is_kept: by == SplitOrigin::Operator,
+            served: None,
+            source_served: common.served,
             ..common
         });
         let created = Region::new(next, 0, wall_clock_ms(), child_about.with_range(&right));
@@ -237,8 +239,13 @@ impl Leader {
         let about = self.route_attributes(&entry, (piece.region, next), &entry.storage);
         // The region has been granted a lease, so its previous split or merge is complete and `takes_over`
         // can be replaced.
+        let source_served = takes_over.as_ref().and_then(|part| entry.served_of(RegionId(part.region_id)));
         let about = about
-            .with_common(|common| SharedAttributes { takes_over: takes_over.map(Arc::new), ..common })
+            .with_common(|common| SharedAttributes {
+                takes_over: takes_over.map(Arc::new),
+                source_served,
+                ..common
+            })
             .with_range(&range);
         let region = known.with_attributes(Arc::clone(&about));
         let value = record::encode_route(&self.route_record(&piece.node, next, &region));

@@ -3,6 +3,9 @@
 //!
 //! The recovery itself runs in `monitors/recovery.rs`.
 
+use std::sync::atomic::Ordering;
+
+use metasrv_core::id::Term;
 use metasrv_proto::admin::{RecoveryRecord, StoredEvent};
 use metasrv_store::schema::record::{self, Versioned};
 use metasrv_store::store::fenced::{CommitError, Write};
@@ -38,7 +41,27 @@ impl Leader {
         let mut writes = vec![Write { change, expected_mod_revision: known.revision }];
         writes.extend(self.writer.timeline_entry(events));
         *known = Versioned { revision: self.writer.commit(writes).await?, value };
-        self.recovery().warnings.clone_from(&known.value.warnings);
+        let mut status = self.recovery();
+        status.warnings.clone_from(&known.value.warnings);
+        status.is_complete = false;
         Ok(())
+    }
+
+    /// Returns the id up to which a region without a route was certainly dropped or merged.
+    pub fn complete_region_id(&self) -> u64 {
+        let last = self.writer.metadata.try_lock().map_or(0, |sequence| sequence.last);
+        if self.recovery().is_complete { last } else { 0 }
+    }
+
+    /// Returns the last region id that was allocated.
+    pub async fn last_region_id(&self) -> u64 {
+        self.writer.metadata.lock().await.last
+    }
+
+    /// Ends the term, because the store has returned to another installation whose terms continue above `term`.
+    pub fn yield_to(&self, term: Term) {
+        self.leadership.stop_granting();
+        self.writer.higher_terms.reported.fetch_max(term.0, Ordering::AcqRel);
+        self.writer.higher_terms.raised.notify_one();
     }
 }

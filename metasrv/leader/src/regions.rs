@@ -496,6 +496,8 @@ impl Leader {
                 storage: None,
                 loss_accepted: change.epoch,
                 restored: Epoch(0),
+                served: None,
+                source_served: None,
                 // Keep the source of a split or merge only if its keys are not taken over yet. Otherwise its
                 // values are older than the lost data.
                 takes_over: common.takes_over.clone().filter(|_| entry.has_pending_take_over(change.region)),

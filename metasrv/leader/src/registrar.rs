@@ -20,7 +20,7 @@ use metasrv_core::grant::Reported;
 use metasrv_core::guard::{Rule, holds};
 use metasrv_core::id::{Epoch, Incarnation, NodeKey, RegionId};
 use metasrv_proto::admin::{DirectoryLock, NodeRecord, RouteRecord, StoredEvent};
-use metasrv_store::schema::region::Region;
+use metasrv_store::schema::region::{Region, served_to_proto};
 use metasrv_store::schema::{event, record};
 use metasrv_store::store::fenced::{CommitError, Write};
 use metasrv_store::store::{Change, MAX_CHANGES};
@@ -72,6 +72,7 @@ struct PendingProcess {
     lock: Option<DirectoryLock>,
     storage: Arc<str>,
     instance: String,
+    location: String,
     done: oneshot::Sender<()>,
 }
 
@@ -131,7 +132,7 @@ impl Leader {
                 RegistrarRequest::RenameStorage { node, process, storage } => {
                     result = result.and(self.rename_storage(&node, process, storage).await);
                 }
-                RegistrarRequest::Record { node, process, addr, lock, storage, instance, done } => {
+                RegistrarRequest::Record { node, process, addr, lock, storage, instance, location, done } => {
                     // Copy detection considers only recorded processes. Defer a process whose storage may be
                     // a copy of another one in this batch.
                     let is_rival =
@@ -141,7 +142,16 @@ impl Leader {
                     }
                     let newcomer = NewProcess { node, process, storage: &storage, instance: &instance };
                     if let Some(storage) = self.resolve_storage_id(newcomer, self.clock.now()) {
-                        restarted.push(PendingProcess { node, process, addr, lock, storage, instance, done });
+                        restarted.push(PendingProcess {
+                            node,
+                            process,
+                            addr,
+                            lock,
+                            storage,
+                            instance,
+                            location,
+                            done,
+                        });
                     }
                 }
             }
@@ -241,26 +251,36 @@ impl Leader {
         Ok(())
     }
 
+    /// Builds the stored record of a new process.
+    fn record_of(&self, pending: &PendingProcess) -> NodeRecord {
+        let PendingProcess { node, process, addr, lock, storage, instance, location, .. } = pending;
+        let former = self.nodes.get(node).and_then(|entry| entry.former_storage_for(storage));
+        let (former_storage, former_location) = former.map(|it| (it.id, it.location)).unwrap_or_default();
+        NodeRecord {
+            node_epoch: process.epoch,
+            incarnation_nonce: process.nonce,
+            addr: addr.clone(),
+            term: self.leadership.term.0,
+            directory_lock: lock.clone(),
+            ended: String::new(),
+            storage: storage.to_string(),
+            storage_instance: instance.clone(),
+            storage_location: location.clone(),
+            former_storage,
+            former_location,
+        }
+    }
+
     async fn record_processes(&self, records: Vec<PendingProcess>) -> Result<(), CommitError> {
         if records.is_empty() {
             return Ok(());
         }
+        let stored: Vec<NodeRecord> = records.iter().map(|pending| self.record_of(pending)).collect();
         let writes = records
             .iter()
-            .map(|PendingProcess { node, process, addr, lock, storage, instance, .. }| Write {
-                change: Change::Put {
-                    key: self.writer.keys.node(node),
-                    value: record::encode(&NodeRecord {
-                        node_epoch: process.epoch,
-                        incarnation_nonce: process.nonce,
-                        addr: addr.clone(),
-                        term: self.leadership.term.0,
-                        directory_lock: lock.clone(),
-                        ended: String::new(),
-                        storage: storage.to_string(),
-                        storage_instance: instance.clone(),
-                    }),
-                },
+            .zip(&stored)
+            .map(|(PendingProcess { node, .. }, stored)| Write {
+                change: Change::Put { key: self.writer.keys.node(node), value: record::encode(stored) },
                 expected_mod_revision: self.nodes.get(node).map_or(0, |entry| entry.record_revision),
             })
             .collect();
@@ -275,9 +295,15 @@ impl Leader {
                 return Err(error);
             }
         };
-        for PendingProcess { node, process, addr, lock, storage, instance, done } in records {
+        for (PendingProcess { node, process, addr, lock, storage, instance, done, .. }, stored) in
+            records.into_iter().zip(stored)
+        {
             self.clear_copy_warning(&node, &storage);
             let mut entry = self.nodes.entry(node).or_default();
+            if entry.storage_info.former.is_some() {
+                self.clear_storage_warning(&node);
+            }
+            entry.load_locations(&stored);
             let cause_id = entry.lost_event.take().unwrap_or_default();
             self.writer.queue_event(match entry.holder.current() {
                 None => event::node_joined(&node, &addr),
@@ -387,6 +413,8 @@ impl Leader {
 
     /// Builds the stored record for a node's recorded process, with no exit status.
     fn node_record(&self, entry: &Node, process: Incarnation) -> NodeRecord {
+        let former = entry.storage_info.former.clone();
+        let (former_storage, former_location) = former.map(|it| (it.id, it.location)).unwrap_or_default();
         NodeRecord {
             node_epoch: process.epoch,
             incarnation_nonce: process.nonce,
@@ -396,6 +424,9 @@ impl Leader {
             ended: String::new(),
             storage: entry.storage.to_string(),
             storage_instance: entry.storage_instance().to_owned(),
+            storage_location: entry.storage_info.location.clone(),
+            former_storage,
+            former_location,
         }
     }
 
@@ -423,6 +454,8 @@ impl Leader {
             bound_is_kept: region.attributes.bound_is_kept,
             restored_epoch: region.attributes.restored.0,
             pinned: region.attributes.pinned,
+            served: region.attributes.served.map(served_to_proto),
+            source_served: region.attributes.source_served().map(served_to_proto),
         }
     }
 }

@@ -23,6 +23,8 @@ pub enum RegistrarRequest {
         storage: Arc<str>,
         /// Boot id and device of the storage. Empty if not reported.
         instance: String,
+        /// The storage's URL or path. Empty if not reported.
+        location: String,
         /// Completed once the process is recorded. Dropped if it could not be recorded.
         done: oneshot::Sender<()>,
     },

@@ -36,6 +36,16 @@ impl Leader {
         edits: &[RouteEdit],
         events: Vec<StoredEvent>,
     ) -> Result<(), RelocateError> {
+        self.edit_routes_with(edits, None, events).await.map(drop)
+    }
+
+    /// Like [`Leader::edit_routes`], with one more write in the transaction. Returns the transaction's revision.
+    pub(crate) async fn edit_routes_with(
+        &self,
+        edits: &[RouteEdit],
+        other: Option<Write>,
+        events: Vec<StoredEvent>,
+    ) -> Result<i64, RelocateError> {
         // Splits, merges and drops read the revisions of routes under this lock.
         let _serial = self.writer.metadata.lock().await;
         let mut writes = Vec::with_capacity(edits.len().saturating_add(1));
@@ -54,7 +64,7 @@ impl Leader {
             };
             writes.push(Write { change, expected_mod_revision: *revision });
         }
-        writes.extend(self.writer.timeline_entry(events));
+        writes.extend(other.into_iter().chain(self.writer.timeline_entry(events)));
         let committed = self.writer.commit(writes).await;
         if let Err(CommitError::Conflict { found }) = &committed {
             for (edit, found) in edits.iter().zip(found) {
@@ -63,7 +73,7 @@ impl Leader {
         }
         let revision = committed?;
         edits.iter().for_each(|edit| self.apply_edit(edit, revision));
-        Ok(())
+        Ok(revision)
     }
 
     fn apply_edit(&self, edit: &RouteEdit, revision: i64) {
@@ -94,7 +104,11 @@ impl Leader {
         if route.as_ref().is_some_and(|route| entry.is_on_other_storage(route)) {
             entry.without_data.insert(*region);
             entry.regions.withhold(*region);
+            self.mark_unserved(node);
         } else {
+            if entry.lacks_data_of(*region) {
+                entry.without_data.remove(region);
+            }
             entry.regions.release(region);
         }
         entry.clear_failure(*region);

@@ -514,6 +514,7 @@ pub fn build_state(keys: &Keys, state: MirroredState) -> Result<LoadedState, Tak
         node.holder = Holder::recorded(process);
         node.process = Some(process);
         node.record_revision = held.revision;
+        node.load_locations(&held.value);
         node.addr = held.value.addr;
         node.directory_lock = held.value.directory_lock.map(Box::new);
         node.storage = held.value.storage.into();
@@ -541,6 +542,7 @@ pub fn build_state(keys: &Keys, state: MirroredState) -> Result<LoadedState, Tak
         (node.weight, node.max_regions) = (held.value.weight, held.value.max_regions);
         node.keyspaces.assign(&held.value.keyspaces);
         node.port_has_tls = held.value.port_has_tls;
+        node.load_states(&held.value.served);
         // The lease record is written asynchronously, and may describe the port of an earlier process.
         let is_current = node.holder.current().is_some_and(|process| process.epoch == held.value.node_epoch);
         node.port =

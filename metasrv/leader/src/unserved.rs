@@ -22,7 +22,7 @@ use metasrv_core::id::{Epoch, Incarnation, NodeKey, RegionId};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{GivenUpRegion, RegionOutcome, RegionTarget};
 use metasrv_store::schema::event;
-use metasrv_store::schema::region::{Region, RouteAttributes, SharedAttributes};
+use metasrv_store::schema::region::{Region, RouteAttributes, SharedAttributes, served_to_proto};
 
 use super::leader::Leader;
 use super::node_state::{Node, RegionFailure};
@@ -171,7 +171,9 @@ impl Leader {
         // A region that was granted a lease has completed its split or merge.
         let takes_over =
             region.attributes.takes_over.clone().filter(|_| node.regions.granted_at(&id).is_none());
+        let served = node.served_of(id);
         if region.attributes.storage.as_deref() == explicit
+            && region.attributes.served == served
             && region.attributes.loss_accepted == loss_accepted
             && region.attributes.takes_over == takes_over
         {
@@ -182,6 +184,7 @@ impl Leader {
             storage,
             loss_accepted,
             takes_over,
+            served,
             ..common
         });
         self.attribute_interner.lock().intern(about)
@@ -197,9 +200,22 @@ impl Leader {
         if entry.holder.current() != Some(process) {
             return;
         }
+        let mut ahead = Vec::new();
         for outcome in outcomes.iter().filter(|outcome| !outcome.error.is_empty()) {
-            self.record_failure((node, &mut entry), RegionId(outcome.region_id), &outcome.error, None, now);
+            let (region, epoch) = (RegionId(outcome.region_id), Epoch(outcome.storage_epoch));
+            self.record_failure((node, &mut entry), region, &outcome.error, None, now);
+            let Some(route) = entry.regions.get(&region).filter(|route| !route.awaits_recovery()) else {
+                continue;
+            };
+            // The failure may be that of an instruction for an earlier epoch, so an equal epoch proves nothing.
+            if epoch > route.epoch {
+                ahead.push(Reported { region, epoch });
+            }
+            if outcome.storage_is_behind {
+                self.record_behind(region, outcome.error.chars().take(MAX_ERROR_BYTES).collect());
+            }
         }
+        self.catch_up(node, &mut entry, ahead);
         drop(entry);
         self.mark_unserved(node);
     }
@@ -253,6 +269,8 @@ impl Leader {
             // storage has not recorded.
             let needs_lease =
                 about.is_none_or(|about| about.takes_over.is_some() && enabled(Rule::TakeOverNeedsLease));
+            let has_catalog = entry.as_ref().is_some_and(|entry| entry.storage_info.has_catalog);
+            let name = known.filter(|region| has_catalog && region.range().is_some()).and_then(Region::group);
             Some(RegionTarget {
                 until_refused: has_data && !needs_lease && self.leadership.fencing.allows_writes_past_lease(),
                 region_id: wanted.region.0,
@@ -260,6 +278,12 @@ impl Leader {
                 loss_accepted: known.is_some_and(Region::is_loss_accepted),
                 range: about.and_then(|about| Some(about.range.as_ref()?.unpack())),
                 takes_over: about.and_then(|about| about.takes_over.as_deref().cloned()),
+                served: entry
+                    .as_ref()
+                    .and_then(|entry| about.and(entry.served_of(wanted.region)))
+                    .map(served_to_proto),
+                source_served: about.and_then(|about| about.source_served()).map(served_to_proto),
+                keyspace: name.map(|name| name.to_string()).unwrap_or_default(),
                 ..RegionTarget::default()
             })
         };
@@ -323,10 +347,10 @@ impl Leader {
             if let Some(region) = entry.without_data.first() {
                 self.nodes.unserved.lock().insert(key);
                 let what = format!(
-                    "the datanode has storage {}, but the data of {} is in another one. Region {region} needs storage {}",
-                    entry.storage,
+                    "the datanode has {}, but the data of {} is in another one. Region {region} needs {}",
+                    entry.storage_name(),
                     format_count(entry.without_data.len(), "region"),
-                    entry.storage_of(*region),
+                    entry.storage_name_of(*region),
                 );
                 found.raise(Kind::StorageMissing, &key.to_string(), &what, now);
             } else {

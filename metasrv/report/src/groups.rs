@@ -227,6 +227,8 @@ fn headline<'a>(head: &'a Event, group: &[&Event]) -> (String, &'a str) {
         EventKind::StorageRewound => format!("storage of {nodes} lost commits"),
         EventKind::RegionHotKey => format!("hot key in {regions}"),
         EventKind::ProcessEnded => format!("{nodes} exited"),
+        EventKind::RecoveryStarted => "recovery from the storage started".to_owned(),
+        EventKind::RecoveryFinished => "recovery from the storage finished".to_owned(),
         EventKind::FencingOn => "fencing mode on".to_owned(),
         EventKind::FencingOff => "fencing mode off".to_owned(),
         // The brake or maintenance mode may still hold failovers.

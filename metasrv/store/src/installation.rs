@@ -98,8 +98,8 @@ pub enum InstallationState {
 /// Error for a store that lacks the expected installation, for example because etcd was wiped.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "{}. Stop all replicas and run `metactl snapshot restore FILE`, or start one replica with \
-     --new-installation to start over",
+    "{}. Run `metactl recover`, or stop all replicas and run `metactl snapshot restore FILE`, or start one \
+     replica with --new-installation to start over",
     self.describe()
 )]
 pub struct MissingInstallation {
@@ -229,7 +229,8 @@ impl InstallationTracker {
     /// Records that this replica belongs to `installation`, which was found in the store.
     pub fn adopt(&self, installation: u64, is_settled: bool) {
         let mut state = self.state();
-        if state.known != 0 && state.known != installation {
+        let is_other = state.known != 0 && state.known != installation;
+        if is_other {
             tracing::warn!(
                 before = format!("{:016x}", state.known),
                 now = format!("{installation:016x}"),
@@ -246,6 +247,10 @@ impl InstallationTracker {
         (state.known, state.new_requested, state.missing) = (installation, false, None);
         let is_disputed = state.foreign_peer.is_some() && !state.is_settled;
         drop(state);
+        if is_other {
+            // The peers that were foreign may belong to the new installation.
+            self.metrics.found.clear_all(Kind::OtherInstallation);
+        }
         if !is_disputed {
             self.metrics.found.clear(Kind::InstallationMissing, "");
         }
@@ -288,6 +293,12 @@ impl InstallationTracker {
             .as_ref()
             .filter(|(_, at)| !state.is_settled && now.since(*at) < CONDITION_TTL)?;
         Some(what.clone())
+    }
+
+    /// Returns whether a recent check has found the store without this replica's installation.
+    pub fn is_missing(&self) -> bool {
+        let now = self.clock.now();
+        self.state().missing.as_ref().is_some_and(|(_, at)| now.since(*at) < CONDITION_TTL)
     }
 
     /// Checks the health of the installation, and returns its id as display text.

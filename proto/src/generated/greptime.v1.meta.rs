@@ -202,6 +202,10 @@ pub struct HeartbeatRequest {
     /// replica. Each is sent once. The leader only records an event.
     #[prost(uint64, repeated, tag = "111")]
     pub rewound_region_ids: ::prost::alloc::vec::Vec<u64>,
+    /// The durable state of regions that this process leads, as far as it has changed since the previous request
+    /// on this stream. At most 1,000 regions.
+    #[prost(message, repeated, tag = "112")]
+    pub served: ::prost::alloc::vec::Vec<super::super::super::metasrv::v1::ServedRegion>,
     #[prost(oneof = "heartbeat_request::NodeWorkloads", tags = "10, 11, 12")]
     pub node_workloads: ::core::option::Option<heartbeat_request::NodeWorkloads>,
 }
@@ -346,6 +350,10 @@ pub struct HeartbeatResponse {
     /// process connected is warm, has failed, or is no longer assigned.
     #[prost(bool, tag = "107")]
     pub followers_ready: bool,
+    /// Whether the datanode has come back with another storage, while regions are left on its former one and none
+    /// is on the new one. The datanode must not report itself as ready. Set only together with `region_lease`.
+    #[prost(bool, tag = "108")]
+    pub storage_changed: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeartbeatConfig {

@@ -14,6 +14,8 @@ pub enum Change {
     Merge,
     /// A region moves to another datanode.
     Migration,
+    /// etcd is erased, and `metactl recover` rebuilds the metadata.
+    Recover,
 }
 
 /// What happens to the datanode that is about to perform the chosen storage operation.
@@ -39,6 +41,18 @@ pub enum Fault {
     Restore,
     /// Like `Restore` after the completed change, but with no put since the snapshot. The old writer is then the only danger.
     IdleRestore,
+    /// The process is paused while the replica restarts.
+    Restart,
+}
+
+impl Change {
+    /// Returns whether a fault is tried in this change. A recovery has no keyspace to drop, and no snapshot to restore.
+    pub fn admits(self, fault: Fault) -> bool {
+        match self {
+            Change::Recover => matches!(fault, Fault::Error | Fault::Cutoff | Fault::Death | Fault::Restart),
+            Change::Split | Change::Merge | Change::Migration => fault != Fault::Restart,
+        }
+    }
 }
 
 /// Whether the cluster relies on the storage to refuse old writers (`metactl fencing`).

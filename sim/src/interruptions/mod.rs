@@ -1,4 +1,4 @@
-//! Interrupts a split, a merge and a migration before every storage operation, then checks every key.
+//! Interrupts a split, a merge, a migration and a recovery before every storage operation, then checks every key.
 //!
 //! A case runs the real leader, the real snapshot code, the real SDK and a real storage in virtual time. A counting run lists the
 //! storage operations of each change. Every operation is then combined with every [`case::Fault`]. Each case runs in its own
@@ -16,6 +16,7 @@ mod node;
 mod object;
 mod operator;
 mod process;
+mod recovery;
 mod reference;
 mod runner;
 mod scenario;

@@ -8,10 +8,11 @@ use metasrv::etcd::store::EtcdStore;
 use metasrv::schema::keys::Keys;
 use metasrv::snapshot::restore::{Guard, Restore};
 use metasrv::snapshot::{Snapshot, file};
+use metasrv::store::{Change, Store as _, Txn};
 use metasrv_client::{ClientError, MetaClient, MetaClientConfig};
 use metasrv_proto::admin::{
     ConfirmRestoreRequest, CreateKeyspaceRequest, FencingRequest, MergeRequest, MigrateRegionRequest,
-    SplitRequest,
+    RecoverRequest, SplitRequest,
 };
 use metasrv_proto::meta::Role;
 use metasrv_tls::Dialer;
@@ -31,6 +32,7 @@ pub(super) enum Command {
     Split { at: &'static str },
     Merge { at: &'static str },
     Migrate { region: u64, to: u64 },
+    Recover,
 }
 
 impl Command {
@@ -40,6 +42,7 @@ impl Command {
         match self {
             Command::Split { at } => ranges.any(|range| range.start == at.as_bytes()),
             Command::Merge { at } => ranges.all(|range| range.start != at.as_bytes()),
+            Command::Recover => !cluster.routes.is_empty(),
             Command::Migrate { region, to } => {
                 cluster.routes.get(&region).is_some_and(|route| route.node_id == to)
             }
@@ -55,6 +58,10 @@ impl Command {
             }
             Command::Merge { at } => {
                 client.keyspaces().merge(MergeRequest { keyspace, at: at.into(), reason }).await.map(drop)
+            }
+            Command::Recover => {
+                let operations = client.operations().with_deadline(Duration::from_secs(60));
+                operations.recover(RecoverRequest { reason, ..RecoverRequest::default() }).await.map(drop)
             }
             Command::Migrate { region, to } => {
                 let request = MigrateRegionRequest { region_id: region, to_node: Some(to), reason };
@@ -224,6 +231,24 @@ impl Operator {
             restore.run().await
         })?;
         restored.map_err(|error| format!("the restore fails: {error}"))?;
+        cluster.start_replica()
+    }
+
+    /// Stops the replica, deletes all keys, and starts the replica again.
+    pub fn erase(&self, cluster: &mut Cluster) -> Step {
+        cluster.note("erase etcd");
+        cluster.stop_replica()?;
+        let etcd = self.etcd.clone();
+        let erased = cluster.call(OPERATOR, async move {
+            let store = EtcdStore::new(etcd)?;
+            for record in store.list(&Keys::new(PREFIX).all()).await?.records {
+                store
+                    .commit(Txn { compares: Vec::new(), changes: vec![Change::Delete { key: record.key }] })
+                    .await?;
+            }
+            Ok::<_, Box<dyn std::error::Error>>(())
+        })?;
+        erased.map_err(|error| format!("etcd is not erased: {error}"))?;
         cluster.start_replica()
     }
 

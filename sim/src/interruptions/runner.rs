@@ -19,7 +19,7 @@ const NOT_REPEATABLE: &str = "not repeatable";
 
 #[derive(Parser)]
 #[command(
-    about = "Interrupts a split, a merge and a migration before every storage operation, then checks every key"
+    about = "Interrupts a split, a merge, a migration and a recovery before every storage operation, then checks every key"
 )]
 struct Arguments {
     /// Run only the cases that match CHANGE/FAULT/FENCING/POINT or a beginning of it; * matches any one part
@@ -176,7 +176,7 @@ fn plan(pattern: &str, without: Option<&str>) -> Result<Vec<Planned>, String> {
             let counting = Case { change, fault: Fault::None, fencing, point: 0 };
             let faults: Vec<Fault> = fencing
                 .faults()
-                .filter(|&fault| Case { fault, ..counting }.matches(&without_point))
+                .filter(|&fault| change.admits(fault) && Case { fault, ..counting }.matches(&without_point))
                 .collect();
             if faults.is_empty() {
                 continue;

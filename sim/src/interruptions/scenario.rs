@@ -46,6 +46,9 @@ pub(super) fn run(cluster: &mut Cluster, case: Case) -> Step<Vec<Operation>> {
     let operator = Operator::connect(cluster)?;
     let mut scenario = Scenario { cluster, operator, case };
     scenario.set_up()?;
+    if case.change == Change::Recover {
+        return super::recovery::run(scenario.cluster, &scenario.operator, case);
+    }
     let snapshot = scenario.operator.save_snapshot(scenario.cluster)?;
     let operations = scenario.run_change()?;
     let victim = if case.fault == Fault::EarlyDrop {
@@ -96,7 +99,7 @@ impl Scenario<'_> {
     /// which `split_onto` relies on.
     fn initial_bounds(&self) -> &'static [&'static str] {
         match self.case.change {
-            Change::Split => &[],
+            Change::Split | Change::Recover => &[],
             Change::Merge => &["f", FIRST_BOUND],
             Change::Migration => &[FIRST_BOUND],
         }
@@ -104,7 +107,7 @@ impl Scenario<'_> {
 
     fn command(&self) -> Step<Command> {
         Ok(match self.case.change {
-            Change::Split => Command::Split { at: FIRST_BOUND },
+            Change::Split | Change::Recover => Command::Split { at: FIRST_BOUND },
             Change::Merge => Command::Merge { at: FIRST_BOUND },
             Change::Migration => Command::Migrate { region: self.cluster.locate(RIGHT_KEY)?.0, to: 2 },
         })
@@ -149,7 +152,7 @@ impl Scenario<'_> {
 
     fn interrupt(&mut self, victim: u64, snapshot: &[u8]) -> Step {
         match self.case.fault {
-            Fault::None | Fault::Error => probe(self.cluster).map(drop),
+            Fault::None | Fault::Error | Fault::Restart => probe(self.cluster).map(drop),
             Fault::Pause => {
                 self.cluster.pause(victim)?;
                 self.cluster.sleep(SHORT_PAUSE)?;
@@ -236,7 +239,7 @@ impl Scenario<'_> {
                 Ok(())
             }
             Change::Merge => self.merge_on(self.cluster.locate("joe")?.1, "joe", FIRST_BOUND),
-            Change::Split | Change::Migration => {
+            Change::Split | Change::Migration | Change::Recover => {
                 self.operator.execute(self.cluster, command)?;
                 self.verify()
             }

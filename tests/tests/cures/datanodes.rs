@@ -54,7 +54,7 @@ pub async fn the_zones_of_keyspaces_are_lifted(code: CauseCode) {
     diagnose(&cluster, code, &phrases).await.cures_with(&cluster, &cure).await;
 }
 
-/// Goal: giving up data is the offered command only once the datanode is back without it. Method: a datanode with
+/// Goal: giving up data is never the command to copy, because a wrong setting can be the cause. Method: a datanode with
 /// a storage of its own is killed, and restarted on an empty one.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_loss_of_a_storage_is_accepted() {
@@ -71,8 +71,10 @@ async fn the_loss_of_a_storage_is_accepted() {
 
     std::fs::remove_dir_all(cluster.directory().join("datanode-2")).unwrap();
     cluster.start_datanode(2);
-    let phrases = ["datanode 2 cannot open region 1", "This gives up the data"];
-    diagnose(&cluster, CauseCode::NoTarget, &phrases).await.cures_with(&cluster, accept).await;
+    let phrases = ["datanode 2 cannot open region 1", accept];
+    diagnose(&cluster, CauseCode::NoTarget, &phrases).await.offers_no_command();
+    assert_eq!(metasrv_tests::metactl::on(&cluster, accept.trim_start_matches("metactl ")).await.code, 0);
+    recovers(&cluster).await;
 }
 
 /// A TCP proxy at a datanode's advertised address.

@@ -22,8 +22,11 @@ fn background(kind: Kind) -> &'static str {
     match kind {
         Kind::OtherInstallation
         | Kind::InstallationMissing
-        | Kind::RestoreHeld
-        | Kind::RestoreUnconfirmed => "[Restore a backup](../operate/backup.md#restore-a-snapshot)",
+        | Kind::RecoveryPending
+        | Kind::StorageChanged => "[Recover from the storage](../operate/backup.md#recover-from-the-storage)",
+        Kind::RestoreHeld | Kind::RestoreUnconfirmed => {
+            "[Restore a backup](../operate/backup.md#restore-a-snapshot)"
+        }
         Kind::DuplicateNodeId => "[Maintenance](../operate/maintenance.md)",
         Kind::DuplicateReplicaName | Kind::UnreachableAddress => "[Configuration](configuration.md)",
         Kind::ReplicaTooOld | Kind::LeaseBoundDatanodes => {

@@ -6,7 +6,7 @@ use datanode::shard::{Claim, Error, KeyRange, Result, Serial, Serials};
 
 use super::{Postgres, claim_arguments, claimable};
 use crate::Tx;
-use crate::sql::{bytea, serial, text};
+use crate::sql::{bytea, column, serial, text};
 
 #[async_trait]
 impl Serials<Tx> for Postgres {
@@ -45,5 +45,17 @@ impl Serials<Tx> for Postgres {
         let Some(owner) = self.0.epochs.get(claim.region).await? else { return Ok((Epoch(0), Serial::NONE)) };
         let is_claim = (owner.epoch, owner.process) == (claim.epoch, claim.process);
         Ok((owner.epoch, if is_claim { owner.serial } else { Serial::NONE }))
+    }
+
+    async fn previous_serial(&self, claim: Claim) -> Result<(Epoch, Option<u64>)> {
+        let (region, epoch) = (claim.region.0.cast_signed(), claim.epoch.0);
+        let sql = format!(
+            "SELECT coalesce(previous_epoch, 0), coalesce(previous_number, 0) FROM metasrv.serials
+             WHERE region = {region} AND epoch = {epoch}"
+        );
+        let rows = self.0.monitor.run(&sql).await?;
+        let Some(row) = rows.first() else { return Ok((claim.epoch, None)) };
+        // 0 stands for a serial that was stale or displaced.
+        Ok((Epoch(column(row, 0)?), Some(column(row, 1)?).filter(|number| *number > 0)))
     }
 }

@@ -4,11 +4,13 @@
 //! take-over. The keeper does not report such a region, so metasrv would never send an instruction to close
 //! it.
 
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use metasrv_core::catalog::Entry;
 use metasrv_core::guard::{self, Rule};
 use metasrv_core::id::{Epoch, RegionId};
+use metasrv_core::keyspace::check_name;
 use metasrv_proto::admin::RegionTarget;
 
 use super::InstructionExecutor;
@@ -22,6 +24,12 @@ const CLOSE_ATTEMPTS: u32 = 3;
 
 /// Delay between attempts to close an unreported region.
 const CLOSE_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Maximum number of keyspaces whose catalog entries a process remembers.
+const MAX_NAMED_KEYSPACES: usize = 2_000;
+
+/// Rise of the epoch after which a process adds a keyspace's name to the catalog again.
+const RENAME_AFTER_EPOCHS: u64 = 100_000;
 
 impl InstructionExecutor {
     pub(super) async fn open_candidate(
@@ -76,7 +84,8 @@ impl InstructionExecutor {
             tracing::warn!(%region, %epoch, "opening a region whose data loss an operator has accepted");
         }
         self.promote_follower(&mut request).await;
-        let opened = self.open_beside_followers(&request).await;
+        let (opened, named) = tokio::join!(self.open_beside_followers(&request), self.name_keyspace(target));
+        let opened = opened.and(named);
         if let Some(part) = &request.take_over {
             self.close_source(part.from, WorkKey::CloseSource(region, epoch));
         }
@@ -92,6 +101,29 @@ impl InstructionExecutor {
         if target.until_refused {
             self.keeper.write_until_refused(region, epoch);
         }
+        Ok(())
+    }
+
+    /// Adds the name of the region's keyspace to the storage's catalog, unless this process has done so.
+    async fn name_keyspace(&self, target: &RegionTarget) -> Result<(), RegionError> {
+        let (Some(catalog), Some(range)) = (self.server.abilities().catalog, &target.range) else {
+            return Ok(());
+        };
+        if check_name(&target.keyspace).is_err() {
+            return Ok(());
+        }
+        let entry = Entry::Name(range.keyspace_id, target.keyspace.clone()).to_string();
+        let named = || self.named.lock().unwrap_or_else(PoisonError::into_inner);
+        // A restore or a recovery raises epochs by far more, and its storage may lack the entry.
+        if named().get(&entry).is_some_and(|at| target.epoch <= at.0.saturating_add(RENAME_AFTER_EPOCHS)) {
+            return Ok(());
+        }
+        catch_panic(catalog.add_entry(self.client.installation(), &entry)).await?;
+        let mut named = named();
+        if named.len() >= MAX_NAMED_KEYSPACES {
+            named.clear();
+        }
+        named.insert(entry, Epoch(target.epoch));
         Ok(())
     }
 

@@ -29,7 +29,7 @@ use crate::context::Context;
 use crate::context::view::{self, RegionSnapshot};
 use crate::failover;
 use crate::state::ControlState;
-use metasrv_leader::{Reply, answer, no_candidate_reason};
+use metasrv_leader::{Node, Reply, answer, no_candidate_reason};
 
 /// Time for which a request holds the failover of a region. Each failover would restart the wait for the
 /// region's lease.
@@ -137,7 +137,23 @@ fn describe(cx: &Context, region: RegionId, node: &NodeKey, epoch: Epoch) -> Reg
         last_node: node.id.0,
         last_node_heard_ms: entry.as_ref().map_or(0, |entry| entry.last_activity_ms),
         epoch: epoch.0,
+        drops: entry.as_ref().map(|entry| describe_dropped_data(cx, entry, region)).unwrap_or_default(),
         ..RegionLoss::default()
+    }
+}
+
+/// Says what the region gives up. Only a datanode that has the storage knows the details.
+fn describe_dropped_data(cx: &Context, node: &Node, region: RegionId) -> String {
+    let behind = cx.leader.recovery().behind.get(&region).cloned();
+    match (behind, node.failure(region).filter(|_| !node.lacks_data_of(region))) {
+        (Some(why), _) => format!(
+            "the writes that the storage lacks, and the keys that it has in other regions. `metactl recover` keeps those \
+             keys. The datanode reports: {why}"
+        ),
+        (None, Some(failure)) => {
+            format!("what cannot be read, and nothing else. The datanode reports: {}", failure.why)
+        }
+        (None, None) => format!("all its data, which is in {}", node.storage_name_of(region)),
     }
 }
 

@@ -1,11 +1,14 @@
-//! Requests to a storage, sent through one of its datanodes: list the stored regions, and raise their epochs.
+//! Requests to a storage, sent through one of its datanodes: list the stored regions, raise their epochs, and use
+//! the catalog.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use metasrv_base::wire;
 use metasrv_core::id::{Epoch, NodeKey, RegionId};
-use metasrv_proto::admin::{Instruction, ListStoredRegions, RegionOutcome, RegionTarget, instruction};
+use metasrv_proto::admin::{
+    Instruction, ListStoredRegions, RegionOutcome, RegionTarget, UseCatalog, instruction,
+};
 use metasrv_proto::meta::mailbox_message::Payload;
 
 use metasrv_leader::Leader;
@@ -16,6 +19,9 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// Time limit for one batch of fences. A datanode replies within 5 s with the regions that are done.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// Time limit for adding entries to a catalog. An operator's command waits for it.
+const ADD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Number of regions that one instruction fences.
 const FENCE_BATCH_SIZE: usize = 100;
@@ -72,20 +78,61 @@ pub async fn list(
         let after_region_id = listing.keys().next_back().map_or(0, |last| last.0);
         let action = instruction::Action::ListStoredRegions(ListStoredRegions { after_region_id });
         let page = call(leader, mailbox, node, ("list_stored_regions", LIST_TIMEOUT), Some(action)).await?;
-        if page.is_empty() {
+        if !add_page(&mut listing, page).map_err(|why| format!("{node:#} {why}"))? {
             return Ok(listing);
         }
-        for stored in page {
-            if !stored.error.is_empty() {
-                return Err(format!("{node:#} cannot list its storage: {}", stored.error));
-            }
-            if stored.region_id <= after_region_id || listing.len() >= MAX_LISTED {
-                return Err(format!(
-                    "{node:#} listed its regions out of order, or listed more than {MAX_LISTED}"
-                ));
-            }
-            listing.insert(RegionId(stored.region_id), stored);
+    }
+}
+
+/// Appends a page to a listing. Returns whether more may follow. The error continues a sentence about the datanode.
+pub fn add_page(listing: &mut StorageListing, page: Vec<RegionOutcome>) -> Result<bool, String> {
+    let (after, has_regions) = (listing.keys().next_back().map_or(0, |last| last.0), !page.is_empty());
+    for stored in page {
+        if !stored.error.is_empty() {
+            return Err(format!("cannot list its storage: {}", stored.error));
         }
+        if stored.region_id <= after || listing.len() >= MAX_LISTED {
+            return Err(format!("listed its regions out of order, or listed more than {MAX_LISTED}"));
+        }
+        listing.insert(RegionId(stored.region_id), stored);
+    }
+    Ok(has_regions)
+}
+
+/// Returns the entries of the catalog in a datanode's storage. A datanode without a catalog has none.
+pub async fn catalog(
+    leader: &Leader,
+    mailbox: &HeartbeatMailbox,
+    node: &NodeKey,
+) -> Result<Vec<String>, String> {
+    if !leader.nodes().get(node).is_some_and(|entry| entry.storage_info.has_catalog) {
+        return Ok(Vec::new());
+    }
+    use_catalog(leader, mailbox, node, Vec::new(), LIST_TIMEOUT).await
+}
+
+/// Adds entries to the catalog in a datanode's storage.
+pub async fn add_to_catalog(
+    leader: &Leader,
+    mailbox: &HeartbeatMailbox,
+    node: &NodeKey,
+    entries: Vec<String>,
+) -> Result<(), String> {
+    use_catalog(leader, mailbox, node, entries, ADD_TIMEOUT).await.map(drop)
+}
+
+async fn use_catalog(
+    leader: &Leader,
+    mailbox: &HeartbeatMailbox,
+    node: &NodeKey,
+    add: Vec<String>,
+    timeout: Duration,
+) -> Result<Vec<String>, String> {
+    let action = Some(instruction::Action::UseCatalog(UseCatalog { add }));
+    match call(leader, mailbox, node, ("use_catalog", timeout), action).await?.pop() {
+        Some(outcome) if outcome.error.is_empty() => Ok(outcome.catalog),
+        Some(outcome) => Err(format!("{node:#} cannot use its storage's catalog: {}", outcome.error)),
+        None => Err(format!("{node:#} has no catalog")),
     }
 }
 

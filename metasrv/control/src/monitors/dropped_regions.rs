@@ -1,4 +1,4 @@
-//! Fences the last writer of a dropped region in its storage.
+//! Fences the last writer of a dropped region in its storage, and records the drop there.
 //!
 //! With fencing on, a partitioned datanode never learns of a drop, and would keep acknowledging writes that
 //! are never read. So a datanode with the same storage opens the region under the next epoch, which no route
@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use metasrv_base::wire;
+use metasrv_core::health_verdict::Contact;
 use metasrv_core::id::{Epoch, NodeKey, RegionId};
 use metasrv_proto::admin::RegionTarget;
 
 use crate::context::Context;
-use crate::context::storage_calls::{call, is_fenced};
+use crate::context::storage_calls::{add_to_catalog, call, is_fenced};
 use crate::context::tasks::Tasks;
 use metasrv_leader::mailbox::HeartbeatMailbox;
 use metasrv_leader::{Leader, Reply, answer};
@@ -24,6 +25,11 @@ const MAX_FENCE_ATTEMPTS: usize = 3;
 
 /// Time limit for one datanode to fence the regions.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time for which a new leader waits for a datanode that can record a drop.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+const RECONNECT_POLL: Duration = Duration::from_millis(50);
 
 /// The running attempts to fence dropped regions.
 #[derive(Default)]
@@ -50,6 +56,45 @@ impl DroppedRegionFencer {
             .await;
             answer(reply, Ok(()));
         });
+    }
+
+    /// Adds entries to the catalogs of storages. Replies when that is done, or when every attempt has failed.
+    pub fn record(&mut self, cx: &Context, entries: BTreeMap<Arc<str>, BTreeSet<String>>, reply: Reply<()>) {
+        let (leader, mailbox) = (Arc::clone(&cx.leader), Arc::clone(&cx.mailbox));
+        self.tasks.take_results();
+        self.tasks.spawn(&cx.leader, async move {
+            join_all(
+                entries.iter().map(|(storage, entries)| record_drop(&leader, &mailbox, storage, entries)),
+            )
+            .await;
+            answer(reply, Ok(()));
+        });
+    }
+}
+
+async fn record_drop(leader: &Leader, mailbox: &HeartbeatMailbox, storage: &str, entries: &BTreeSet<String>) {
+    let (nodes, deadline) = (leader.nodes(), leader.clock().now() + RECONNECT_TIMEOUT);
+    let mut found = Vec::new();
+    while found.is_empty() {
+        let (now, mut is_awaited) = (leader.clock().now(), false);
+        for entry in nodes.iter().filter(|entry| *entry.storage == *storage) {
+            is_awaited |= leader.contact(&entry, now) == Contact::Awaited;
+            let is_able = entry.storage_info.has_catalog && nodes.is_alive(&entry, now);
+            found.extend(is_able.then_some(*entry.key()));
+        }
+        if found.is_empty() && (!is_awaited || now >= deadline) {
+            return;
+        }
+        if found.is_empty() {
+            tokio::time::sleep(RECONNECT_POLL).await;
+        }
+    }
+    found.sort_unstable();
+    for node in found.iter().take(MAX_FENCE_ATTEMPTS) {
+        match add_to_catalog(leader, mailbox, node, entries.iter().cloned().collect()).await {
+            Ok(()) => return,
+            Err(error) => tracing::warn!(%node, error, "failed to record a drop in the storage"),
+        }
     }
 }
 

@@ -1,5 +1,5 @@
-//! After a restore, compares the routes of keyspaces with their storages before any of those regions is
-//! opened.
+//! Compares the routes of keyspaces with their storages before any of those regions is opened: after a restore,
+//! and for the plans that `rebuild.rs` carries out.
 //!
 //! A restore marks each such route with the snapshot's epoch, and a marked region is never opened. For each
 //! storage the leader then:
@@ -13,6 +13,11 @@
 //! enough: a region accepts writes for keys that it took over only after a lease, and no lease was granted
 //! since the restore began.
 
+mod access;
+mod catch_up;
+pub mod plan;
+pub mod rebuild;
+mod reroute;
 mod reshape;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,8 +28,8 @@ use metasrv_base::actor;
 use metasrv_base::conditions::Kind;
 use metasrv_base::event_kind::EventKind;
 use metasrv_base::format::{format_count, format_list};
+use metasrv_core::catalog::Index;
 use metasrv_core::guard::{Rule, enabled};
-use metasrv_core::health_verdict::Contact;
 use metasrv_core::id::{Epoch, NodeKey, RegionId};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{ConfirmRestoreRequest, ConfirmRestoreResponse, RecoveryRecord, StuckRegion};
@@ -35,6 +40,7 @@ use tokio::sync::Mutex;
 use crate::context::Context;
 use crate::context::storage_calls::{self, StorageListing};
 use crate::context::tasks::Tasks;
+use access::{StorageAccess, storage_states};
 use metasrv_leader::mailbox::HeartbeatMailbox;
 use metasrv_leader::{ControlError, Leader, Reply, answer};
 use reshape::MarkedRoute;
@@ -61,12 +67,15 @@ const MAX_STORAGES: usize = 1_000;
 /// Maximum number of held regions that a response lists.
 const MAX_LISTED_REGIONS: usize = 1_000;
 
+/// The end of the warning about stored regions without a route.
+const RECOVER_ADVICE: &str = "`metactl recover` brings them back";
+
 /// The schedule of the rounds that compare restored routes with their storages.
 #[derive(Default)]
 pub struct RecoveryMonitor {
-    /// When the next round starts. [`BootTime::MAX`] while a round is running, or if the store was never
-    /// restored.
+    /// When the next round starts. [`BootTime::MAX`] if the store was never restored.
     due_at: BootTime,
+    is_running: bool,
     /// Locked by a round or a confirmation, so that the two never overlap.
     progress: Arc<Mutex<RecoveryProgress>>,
     /// The running round. Its result is the time until the next one.
@@ -76,9 +85,11 @@ pub struct RecoveryMonitor {
 
 #[derive(Default)]
 struct RecoveryProgress {
-    /// No route is marked. Only a restore adds marks, so the routes need no further scan.
+    /// No route is marked. Only a restore or a plan adds marks, so the routes need no further scan.
     is_released: bool,
     failed_fences: u32,
+    /// The time until which regions that this leader has marked may have leases.
+    leased_until: BootTime,
 }
 
 impl RecoveryMonitor {
@@ -86,12 +97,15 @@ impl RecoveryMonitor {
     pub fn tick(&mut self, cx: &Context, now: BootTime) {
         self.confirmations.take_results();
         if let Some(next) = self.rounds.take_results().pop() {
-            self.due_at = next.map_or(BootTime::MAX, |wait| now + wait);
+            (self.due_at, self.is_running) = (next.map_or(BootTime::MAX, |wait| now + wait), false);
         }
-        if now < self.due_at {
+        if self.is_running {
             return;
         }
-        self.due_at = BootTime::MAX;
+        if !std::mem::take(&mut cx.leader.recovery().is_round_wanted) && now < self.due_at {
+            return;
+        }
+        self.is_running = true;
         let (leader, mailbox) = (Arc::clone(&cx.leader), Arc::clone(&cx.mailbox));
         let progress = Arc::clone(&self.progress);
         self.rounds.spawn(&cx.leader, async move {
@@ -112,12 +126,27 @@ async fn run_round(
     mailbox: &HeartbeatMailbox,
     progress: &mut RecoveryProgress,
 ) -> Result<Option<Duration>, String> {
-    let record = leader.read_recovery().await.map_err(|error| error.to_string())?;
-    let mut marked = if progress.is_released { BTreeMap::new() } else { reshape::marked_routes(leader) };
-    if record.is_none() && marked.is_empty() {
-        return Ok(None);
+    let stored = leader.read_recovery().await.map_err(|error| error.to_string())?;
+    leader.recovery().is_complete = stored.is_none();
+    let mut record = match stored {
+        Some(record) => record,
+        None => rebuild::first_record(leader).await,
+    };
+    let states = storage_states(leader, mailbox);
+    let mut failure = catch_up::run(leader, mailbox, &states, &mut record).await.err();
+    if record.value.rebuild.is_some() {
+        progress.is_released = false;
+        if !rebuild::prepare(leader, mailbox, &states, &mut record, &mut progress.leased_until).await? {
+            return Ok(Some(PENDING_INTERVAL));
+        }
+    } else {
+        leader.recovery().pending = None;
+        reroute::adopt_copies(leader, &states, &record.value).await.map_err(|error| error.to_string())?;
     }
-    let mut record = record.unwrap_or(Versioned { value: RecoveryRecord::default(), revision: 0 });
+    let mut marked = if progress.is_released { BTreeMap::new() } else { reshape::marked_routes(leader) };
+    if record.revision == 0 && marked.is_empty() {
+        return failure.map_or(Ok(None), Err);
+    }
     // A scan can miss a route that moves between two nodes, so one empty scan at the start of a term is not
     // trusted.
     let listened = leader.nodes().silence_clock().elapsed(leader.clock().now());
@@ -128,64 +157,37 @@ async fn run_round(
         status.warnings.clone_from(&record.value.warnings);
         status.held.retain(|region, _| ids.contains(region));
     }
-    let (mut next, mut failure) = (IDLE_INTERVAL, None);
-    for (storage, access) in storage_access(leader, mailbox) {
-        let routes = marked.remove(&storage).unwrap_or_default();
+    let is_early = listened < IDLE_INTERVAL.saturating_mul(6);
+    let mut next = IDLE_INTERVAL;
+    for (storage, state) in &states {
+        let routes = marked.remove(storage).unwrap_or_default();
         let compared = &record.value.compared_storages;
-        let is_compared = compared.len() >= MAX_STORAGES || compared.iter().any(|id| **id == *storage);
-        let mut comparison = StorageComparison { leader, mailbox, storage: &storage, record: &mut record };
-        let result = match access {
+        let is_compared = compared.len() >= MAX_STORAGES || compared.iter().any(|id| **id == **storage);
+        // The datanodes that are still missing may come back on a copy of the bucket, and outvote this one.
+        let may_be_replaced = !is_compared && state.is_bucket && state.is_awaited && is_early;
+        let mut comparison = StorageComparison { leader, mailbox, storage, record: &mut record };
+        let result = match state.access {
             _ if routes.is_empty() && is_compared => continue,
-            StorageAccess::Lists { node, fences } => {
+            StorageAccess::Lists { node, fences } if !may_be_replaced => {
                 comparison.compare((node, fences), routes, progress).await
             }
             StorageAccess::CannotList if !routes.is_empty() => comparison.release_unverified(routes).await,
             StorageAccess::CannotList => continue,
-            StorageAccess::Awaited => {
-                marked.insert(Arc::clone(&storage), routes);
+            StorageAccess::Lists { .. } | StorageAccess::Awaited => {
+                marked.insert(Arc::clone(storage), routes);
                 continue;
             }
         };
         failure = failure.or(result.err());
     }
     if marked.values().any(|routes| !routes.is_empty()) {
-        next = if listened < IDLE_INTERVAL.saturating_mul(6) { PENDING_INTERVAL } else { RETRY_INTERVAL };
+        next = if is_early { PENDING_INTERVAL } else { RETRY_INTERVAL };
+    }
+    if record.value.rebuild.is_some() && failure.is_none() {
+        failure = rebuild::finish(leader, &mut record).await.err();
+        next = next.min(RETRY_INTERVAL);
     }
     failure.map_or(Ok(Some(next)), Err)
-}
-
-/// How the leader can reach a storage. Among the storage's datanodes, the greatest value applies.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum StorageAccess {
-    /// The storage's datanodes cannot list it.
-    CannotList,
-    /// A datanode that may be able to list the storage has not connected to this leader yet.
-    Awaited,
-    /// This datanode can list the storage.
-    Lists { node: NodeKey, fences: bool },
-}
-
-fn storage_access(leader: &Leader, mailbox: &HeartbeatMailbox) -> BTreeMap<Arc<str>, StorageAccess> {
-    let now = leader.clock().now();
-    let mut storages: BTreeMap<Arc<str>, StorageAccess> = BTreeMap::new();
-    for entry in leader.nodes().iter().filter(|entry| entry.holder.current().is_some()) {
-        let node = *entry.key();
-        let is_current = mailbox.pushers().process(&node).is_some_and(|it| entry.holder.may_be_granted(it));
-        let access = match leader.contact(&entry, now) {
-            Contact::Heard if is_current && entry.lists_stored_regions => {
-                StorageAccess::Lists { node, fences: entry.fences }
-            }
-            // The abilities of a process are known once its handshake was accepted.
-            Contact::Heard if is_current && (entry.supports_ranges || entry.heartbeat_count > 2) => {
-                StorageAccess::CannotList
-            }
-            Contact::Heard | Contact::Awaited => StorageAccess::Awaited,
-            Contact::Silent | Contact::Ended => continue,
-        };
-        let known = storages.entry(Arc::clone(&entry.storage)).or_insert(access);
-        *known = access.max(*known);
-    }
-    storages
 }
 
 /// The comparison of one storage with the restored routes.
@@ -209,14 +211,17 @@ impl StorageComparison<'_> {
         let is_new = !self.record.value.compared_storages.iter().any(|id| id == self.storage);
         let mut warnings =
             if is_new { self.unrecorded_write_warnings(&routes, &listing) } else { Vec::new() };
-        let mut outcome =
-            reshape::reshape(leader, routes, &listing).await.map_err(|error| error.to_string())?;
-        let (ended, orphans) = self.unrouted_regions(&listing, &keyspaces);
+        let catalog = if is_new { storage_calls::catalog(leader, mailbox, &node).await? } else { Vec::new() };
+        let is_confirmed = self.record.value.rebuild.as_ref().is_some_and(rebuild::is_confirmed);
+        let outcome = reshape::reshape(leader, routes, &listing, is_confirmed).await;
+        let mut outcome = outcome.map_err(|error| error.to_string())?;
+        let (ended, orphans) = self.unrouted_regions(&listing, &catalog, &keyspaces);
         if is_new && !orphans.is_empty() {
             warnings.push(format!(
-                "storage {} has {} created after the snapshot, with no route to their data: {}",
+                "storage {} has {}{} with no route to their data: {}. {RECOVER_ADVICE}",
                 self.storage,
                 format_count(orphans.len(), "region"),
+                if is_confirmed { "" } else { " created after the snapshot," },
                 format_list(orphans.iter().take(10)),
             ));
         }
@@ -279,6 +284,7 @@ impl StorageComparison<'_> {
     fn unrouted_regions(
         &self,
         listing: &StorageListing,
+        catalog: &[String],
         keyspaces: &BTreeSet<u64>,
     ) -> (Vec<RegionId>, Vec<RegionId>) {
         let RecoveryRecord { saved_region_id, floor_region_id, .. } = self.record.value;
@@ -287,6 +293,7 @@ impl StorageComparison<'_> {
             routed.extend(entry.regions.keys().copied());
             known.extend(entry.regions.values().filter_map(|region| Some(region.range()?.keyspace_id())));
         }
+        let dropped = plan::dropped_regions(listing, &Index::new(catalog));
         let (mut ended, mut orphans) = (Vec::new(), Vec::new());
         for (id, stored) in listing.iter().filter(|(id, _)| !routed.contains(id)) {
             let newest = stored.stored_ranges.iter().max_by_key(|range| range.epoch);
@@ -294,7 +301,11 @@ impl StorageComparison<'_> {
             // The take-over of a merge raises the epoch of the region that ends, and records no range for it.
             let is_fenced =
                 !stored.unrecorded_writes && newest.is_some_and(|it| it.epoch < stored.storage_epoch);
-            let is_later = saved_region_id < id.0 && id.0 <= floor_region_id;
+            // Ids above the floor are from after an earlier restore of the same snapshot, or were dropped since this
+            // one. Only a catalog tells the two apart.
+            let is_later = saved_region_id < id.0
+                && (id.0 <= floor_region_id || !catalog.is_empty())
+                && !dropped.contains(id);
             let list = match keyspace {
                 Some(keyspace) if keyspaces.contains(&keyspace) && !is_fenced => &mut ended,
                 Some(keyspace) if known.contains(&keyspace) => continue,
@@ -339,6 +350,11 @@ fn report_conditions(leader: &Leader) {
             now,
         ),
         None => found.clear(Kind::RestoreHeld, ""),
+    }
+    match &status.pending {
+        Some(pending) if status.error.is_empty() => found.raise(Kind::RecoveryPending, "", pending, now),
+        Some(_) => found.raise(Kind::RecoveryPending, "", &status.error, now),
+        None => found.clear(Kind::RecoveryPending, ""),
     }
     match status.warnings.is_empty() {
         false => found.raise(Kind::RestoreUnconfirmed, "", &status.warnings.join("; "), now),
@@ -387,7 +403,8 @@ async fn confirm_now(
         pending_regions: u64::try_from(pending.len()).unwrap_or(u64::MAX),
     };
     let Some(mut record) = record.filter(|_| !request.dry_run) else { return Ok(response) };
-    if held.is_empty() && response.warnings.is_empty() {
+    let waiting = record.value.rebuild.as_ref().is_some_and(|rebuild| !rebuild.is_marked);
+    if held.is_empty() && response.warnings.is_empty() && !waiting {
         return Ok(response);
     }
     let why = format!(
@@ -397,7 +414,8 @@ async fn confirm_now(
         request.reason
     );
     reshape::release(leader, mailbox, held, Epoch(0)).await.map_err(ControlError::from)?;
-    let value = RecoveryRecord { warnings: Vec::new(), ..record.value.clone() };
+    let rebuild = record.value.rebuild.clone().filter(|_| !waiting);
+    let value = RecoveryRecord { warnings: Vec::new(), rebuild, ..record.value.clone() };
     leader
         .write_recovery(&mut record, value, vec![event::new_event(EventKind::RestoreConfirmed, &why)])
         .await?;

@@ -228,6 +228,9 @@ fn encode_instruction(term: u64, tell: &AddressedInstruction, routed: RegionTarg
         range: routed.range.clone(),
         takes_over: routed.takes_over.clone(),
         until_refused: routed.until_refused,
+        served: routed.served,
+        source_served: routed.source_served,
+        keyspace: routed.keyspace.clone(),
         ..RegionTarget::default()
     };
     let action = match tell.instruction {

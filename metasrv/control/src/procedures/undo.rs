@@ -182,6 +182,7 @@ impl UndoPlan {
                 let about = self.taker.1.attributes.with_common(|common| SharedAttributes {
                     takes_over: None,
                     bound_is_kept: true,
+                    served: common.source_served,
                     ..common
                 });
                 let route = Some(Region::new(epoch, 0, wall_clock_ms(), about.with_range(&self.keys)));

@@ -245,7 +245,7 @@ pub enum RegionCommand {
     Unpin(UnpinArgs),
     /// Drop a region. Its data stays in the storage
     Drop(DropRegionArgs),
-    /// Reopen regions without their data, after their storage was lost. This cannot be undone
+    /// Reopen regions without the data that their storage has lost. This cannot be undone
     ///
     /// The command suspends failover for the regions. It then waits up to 60 s until their last leases have
     /// expired, and any interrupted split or merge has been rolled back.
@@ -288,6 +288,9 @@ pub struct AcceptLossArgs {
     /// Show what would be lost, and change nothing
     #[arg(long)]
     pub dry_run: bool,
+    /// Skip the confirmation prompt, which appears only on a terminal
+    #[arg(long)]
+    pub yes: bool,
 }
 
 /// The arguments of `metactl region create`.

@@ -14,7 +14,7 @@ const GROUP_EXAMPLES: usize = 3;
 const HELP_GROUPS: [(&str, &str); 4] = [
     ("Inspect", "status top console member route events history why plan"),
     ("Change", "node region keyspace leader balance rebalance procedure fencing"),
-    ("In an incident", "doctor failover maintenance logs log-level debug fsck snapshot etcd"),
+    ("In an incident", "doctor failover maintenance logs log-level debug fsck snapshot recover etcd"),
     ("For scripts", "wait cert completions"),
 ];
 
@@ -117,6 +117,8 @@ snapshot save now.snapshot --config metasrv.toml
 snapshot show now.snapshot
 snapshot restore now.snapshot --config metasrv.toml
 snapshot confirm --dry-run
+recover --dry-run
+recover --name 4294967297=orders --yes
 etcd reclaim-space --etcd-endpoints http://127.0.0.1:2379
 debug bundle --directory incident
 logs --since 10m

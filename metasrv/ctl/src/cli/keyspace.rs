@@ -70,7 +70,7 @@ pub struct CreateKeyspace {
     /// Keep keys sorted, so that neighbouring keys share a region
     #[arg(long, group = "kind")]
     pub range: bool,
-    /// With --hash: the number of regions, at most 10000 [default: 16 for each datanode]
+    /// With --hash: the number of regions, at most 10000 [default: 16 for each datanode, or 2 if all use a bucket]
     #[arg(long, value_name = "N", conflicts_with = "range")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=MAX_REGIONS))]
     pub regions: Option<u32>,

@@ -11,6 +11,7 @@ mod help;
 mod incident;
 mod keyspace;
 mod parse;
+mod recover;
 mod snapshot;
 #[cfg(test)]
 pub mod tests;
@@ -36,6 +37,7 @@ pub use keyspace::{
 use metasrv_base::config::setting::StoreFlags;
 pub use metasrv_report::table::Format;
 pub use parse::{ParsedCli, command, parse};
+pub use recover::RecoverArgs;
 pub use snapshot::{Restore, SnapshotCommand};
 pub use value::normalize_globals;
 
@@ -181,6 +183,12 @@ pub enum Command {
         #[command(subcommand)]
         command: SnapshotCommand,
     },
+    /// Restore the metadata from the datanodes' storage
+    ///
+    /// Use this after etcd has lost its data, after a snapshot was restored that lacks newer keyspaces, or after
+    /// the storage was restored from a backup. Keep the replicas and a datanode of each storage running. The command
+    /// shows its plan first. If it is interrupted, run it again. Exits with 5 if a keyspace needs your decision.
+    Recover(RecoverArgs),
     /// Free space in etcd
     Etcd {
         /// The `etcd` subcommand to run.

@@ -157,8 +157,8 @@ fn advise(condition: &Condition, evidence: &Evidence) -> String {
     }
     format!(
         "If --etcd-endpoints or --prefix is wrong, correct it. To discard the old cluster, restart the replicas \
-         with --new-installation. To recover it, stop all replicas, restore your newest snapshot FILE, and start \
-         them again: `metactl snapshot restore FILE{}`",
+         with --new-installation. If you have a snapshot FILE, stop all replicas, run `metactl snapshot restore \
+         FILE{}`, and start them again. Otherwise, rebuild the metadata from the storage: `metactl recover`",
         evidence.store_flags()
     )
 }

@@ -379,7 +379,8 @@ fn an_emptied_etcd_is_one_fault_with_the_restore_as_its_cure() {
         "{screen}"
     );
     assert!(
-        screen.ends_with("`metactl snapshot restore FILE --etcd-endpoints http://e:2379 --prefix /metasrv`"),
+        screen.contains("`metactl snapshot restore FILE --etcd-endpoints http://e:2379 --prefix /metasrv`")
+            && screen.ends_with(" metactl recover"),
         "{screen}"
     );
     assert!(!screen.contains("Upgrade etcd"), "{screen}");

@@ -10,6 +10,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::cli::AcceptLossArgs;
+use crate::confirm::{can_prompt, prompt};
 use crate::exit::{Exit, Failure};
 use crate::output::{Column, Row, Visibility, print_list, print_stderr};
 use crate::session::Session;
@@ -43,6 +44,8 @@ struct LossRow {
     to_node_id: Option<u64>,
     /// The reason why the leader refused to accept the loss of the data. Null if it did not refuse.
     refusal: Option<String>,
+    /// What accepting the loss drops, and what it keeps.
+    drops: String,
 }
 
 impl Row for LossRow {
@@ -95,14 +98,26 @@ impl LossRow {
             epoch: loss.epoch,
             to_node_id: unless_zero(loss.to_node),
             refusal,
+            drops: loss.drops,
         }
     }
 }
 
 /// Accepts the data loss of the given regions, or only prints it with `--dry-run`.
 pub async fn accept(session: &Session, accept: AcceptLossArgs) -> Result<(), Failure> {
-    let AcceptLossArgs { regions, reason, dry_run } = accept;
+    let AcceptLossArgs { regions, reason, dry_run, yes } = accept;
     let request = AcceptLossRequest { region_ids: regions, reason, dry_run };
+    let prompts = !dry_run && !yes && can_prompt();
+    if prompts {
+        let preview =
+            session.operations().accept_loss(AcceptLossRequest { dry_run: true, ..request.clone() }).await?;
+        print_drops(&preview.regions);
+        prompt(&format!(
+            "Accept the data loss of {}? This cannot be undone.",
+            count_of(preview.regions.len(), "region")
+        ))?;
+    }
+    let session = &session.with_new_deadline();
     let advice = "Before you retry, run `metactl events --kind region_loss_accepted` to check whether the loss was accepted.";
     let mut losses =
         session.run_change(session.operations().accept_loss(request.clone()), advice).await?.regions;
@@ -129,6 +144,9 @@ pub async fn accept(session: &Session, accept: AcceptLossArgs) -> Result<(), Fai
             *loss = answer;
         }
     }
+    if !prompts {
+        print_drops(&losses);
+    }
     let rows: Vec<LossRow> = losses.into_iter().map(|loss| LossRow::from_loss(loss, dry_run)).collect();
     print_list(&rows, session.format)?;
     match rows.iter().find_map(|row| Some((row.region_id, row.refusal.as_deref()?))) {
@@ -142,6 +160,12 @@ pub async fn accept(session: &Session, accept: AcceptLossArgs) -> Result<(), Fai
             let what = format!("the leader refused {refused} of {}", count_of(rows.len(), "region"));
             Err(Failure::new(Exit::Refused, what).with_advice(format!("Region {region}: {}", cell(why))))
         }
+    }
+}
+
+fn print_drops(losses: &[RegionLoss]) {
+    for loss in losses.iter().filter(|loss| !loss.drops.is_empty()) {
+        print_stderr(&format!("region {}: {}", loss.region_id, loss.drops));
     }
 }
 
@@ -164,7 +188,7 @@ mod tests {
         let json = render_json(&LossRow::from_loss(loss, false), Format::Jsonl);
         let expected = concat!(
             r#"{"region_id":7,"given_up":true,"storage":"s","last_node_id":1,"last_node_heard":null,"#,
-            r#""approximate_bytes":null,"epoch":3,"to_node_id":2,"refusal":null}"#,
+            r#""approximate_bytes":null,"epoch":3,"to_node_id":2,"refusal":null,"drops":""}"#,
             "\n"
         );
         assert_eq!(json.as_deref(), Ok(expected));

@@ -88,6 +88,8 @@ pub struct HeartbeatAccumulator {
     pub list_regions: bool,
     /// Whether the response requests current storage checks.
     pub storage_checks_wanted: bool,
+    /// Whether the node came back with another storage.
+    pub storage_changed: bool,
     /// The response to the node's report of its followers.
     pub followers: FollowerReply,
 }
@@ -102,6 +104,7 @@ impl HeartbeatAccumulator {
             sequence,
             list_regions: self.list_regions,
             storage_checks_wanted: self.storage_checks_wanted,
+            storage_changed: self.storage_changed,
             list_followers: self.followers.needs_list,
             followers_ready: self.followers.is_ready,
             ..HeartbeatResponse::default()

@@ -67,6 +67,9 @@ impl HeartbeatHandler for RegionLeaseHandler {
         if !request.rewound_region_ids.is_empty() {
             leader.record_rewound(&context.node, &request.rewound_region_ids);
         }
+        if !request.served.is_empty() {
+            leader.record_served(&context.node, process, &request.served);
+        }
         if let Some(set) = &request.region_set {
             match leader.grant_set(&context.node, process, set, &request.region_stats, context.now) {
                 SetGrant::DigestMismatch => tracing::warn!(
@@ -91,13 +94,14 @@ impl HeartbeatHandler for RegionLeaseHandler {
             .iter()
             .map(|stat| Reported { region: RegionId(stat.region_id), epoch: Epoch(stat.epoch) })
             .collect();
-        let Some(ListGrant { renewed, closeable, to_open, lease, until_refused }) =
+        let Some(ListGrant { renewed, closeable, to_open, lease, until_refused, storage_changed }) =
             leader.grant(&context.node, process, reported)
         else {
             return Ok(check_leadership(context, accumulator));
         };
         context.metrics.region_grants.inc_by(u64::try_from(renewed.len()).unwrap_or(0));
         context.metrics.regions_closeable.inc_by(u64::try_from(closeable.len()).unwrap_or(0));
+        accumulator.storage_changed = storage_changed;
         accumulator.region_lease = Some(RegionLease {
             regions: renewed
                 .iter()
@@ -131,11 +135,13 @@ impl RegionLeaseHandler {
         context: &Context,
         accumulator: &mut HeartbeatAccumulator,
     ) {
-        let SetRenewal { count, except, revision, closeable, to_open, lease, until_refused } = renewal;
+        let SetRenewal { count, except, revision, closeable, to_open, lease, until_refused, storage_changed } =
+            renewal;
         let set = request.region_set.as_ref().map(|set| (set.digest, set.count, set.version));
         let (digest, stated, version) = set.unwrap_or_default();
         context.metrics.region_grants.inc_by(u64::try_from(count).unwrap_or(0));
         context.metrics.regions_closeable.inc_by(u64::try_from(closeable.len()).unwrap_or(0));
+        accumulator.storage_changed = storage_changed;
         accumulator.region_lease = Some(RegionLease {
             closeable_region_ids: ids(&closeable),
             renewed_set: Some(RenewedSet {

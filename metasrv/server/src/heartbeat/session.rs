@@ -8,8 +8,8 @@ use metasrv_base::limits::{self, StreamIdentity};
 use metasrv_control::ActiveLeader;
 use metasrv_core::id::{Incarnation, NodeId, NodeKey, Role};
 use metasrv_core::time::BootTime;
-use metasrv_leader::Leader;
 use metasrv_leader::mailbox::{PusherId, ReplacementReceiver};
+use metasrv_leader::{Handshake, Leader};
 use metasrv_proto::admin::{Capability, DirectoryLock};
 use metasrv_proto::meta::HeartbeatRequest;
 use prometheus::IntCounter;
@@ -43,6 +43,14 @@ pub struct StreamSession {
     pub storage: Box<str>,
     /// Boot id and device of the node's storage, if that is a local file system.
     pub instance: Box<str>,
+    /// The storage's URL or path.
+    pub location: Box<str>,
+    /// Id of the storage that the node's storage was copied from.
+    pub copy_of: Box<str>,
+    /// Whether the node's storage is a bucket.
+    pub is_bucket: bool,
+    /// Whether the node can use the catalog of its storage.
+    pub has_catalog: bool,
     /// Whether the process can keep writing after its leases expire. `None` for an older version.
     pub writes_until_refused: Option<bool>,
     /// Whether the node's storage rejects writes with an older epoch.
@@ -87,6 +95,10 @@ impl StreamSession {
             lock: None,
             storage: Box::default(),
             instance: Box::default(),
+            location: Box::default(),
+            copy_of: Box::default(),
+            is_bucket: false,
+            has_catalog: false,
             writes_until_refused: None,
             fences: false,
             takes_ranges: false,
@@ -141,6 +153,48 @@ pub fn assign_node_key(
         Role::Frontend if sent.id.0 == 0 => Ok(NodeKey { id: leader.allocate_frontend_id(), ..sent }),
         Role::Frontend if leader.is_issued_frontend_id(sent.id) => Ok(sent),
         Role::Frontend => Err(StreamEnd::Refused(limits::foreign_frontend_id(&sent))),
+    }
+}
+
+impl StreamSession {
+    /// Notes the capabilities and the storage that a handshake reports.
+    pub fn note_abilities(&mut self, request: &HeartbeatRequest) {
+        let has = |capability: Capability| request.capabilities.contains(&i32::from(capability));
+        self.takes_ranges |= has(Capability::KeyRanges);
+        self.checks_take_overs |= has(Capability::ChecksTakeOvers);
+        self.lists_stored_regions |= has(Capability::ListsStoredRegions);
+        self.takes_followers |= has(Capability::Followers);
+        self.reports_hot_keys |= has(Capability::HotKeys);
+        self.has_catalog |= has(Capability::Catalog);
+        if let Some(storage) = &request.storage {
+            self.storage = storage.id.as_str().into();
+            self.instance = storage.instance.as_str().into();
+            self.location = storage.location.as_str().into();
+            self.copy_of = storage.copy_of.as_str().into();
+            self.writes_until_refused = storage.writes_until_refused;
+            self.fences = storage.fences && !storage.id.is_empty();
+            self.is_bucket = storage.is_bucket;
+        }
+    }
+
+    /// Returns what the process has reported on this stream.
+    pub fn handshake(&self) -> Handshake<'_> {
+        Handshake {
+            lock: self.lock.as_deref(),
+            storage: &self.storage,
+            instance: &self.instance,
+            writes_until_refused: self.writes_until_refused,
+            fences: self.fences,
+            supports_ranges: self.takes_ranges,
+            checks_take_overs: self.checks_take_overs,
+            lists_stored_regions: self.lists_stored_regions,
+            takes_followers: self.takes_followers,
+            reports_hot_keys: self.reports_hot_keys,
+            location: &self.location,
+            copy_of: &self.copy_of,
+            is_bucket: self.is_bucket,
+            has_catalog: self.has_catalog,
+        }
     }
 }
 

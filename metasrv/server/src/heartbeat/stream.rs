@@ -15,8 +15,7 @@ use metasrv_base::{limits, wire};
 use metasrv_control::ActiveLeader;
 use metasrv_core::id::{Incarnation, NodeKey, Role, Term};
 use metasrv_leader::mailbox::{PushedResponse, ResponseSender};
-use metasrv_leader::{Handshake, Leader, ProcessStatus};
-use metasrv_proto::admin::Capability;
+use metasrv_leader::{Leader, ProcessStatus};
 use metasrv_proto::code;
 use metasrv_proto::meta::{HeartbeatConfig, HeartbeatRequest, HeartbeatResponse};
 use tokio::sync::watch;
@@ -306,37 +305,18 @@ impl NodeStream {
                 session.lock.clone_from(&request.directory_lock);
             }
             session.wait_for_predecessor(process, &peer.addr).await?;
-            let has = |capability: Capability| request.capabilities.contains(&i32::from(capability));
-            session.takes_ranges |= has(Capability::KeyRanges);
-            session.checks_take_overs |= has(Capability::ChecksTakeOvers);
-            session.lists_stored_regions |= has(Capability::ListsStoredRegions);
-            session.takes_followers |= has(Capability::Followers);
-            session.reports_hot_keys |= has(Capability::HotKeys);
-            if let Some(storage) = &request.storage {
-                session.storage = storage.id.as_str().into();
-                session.instance = storage.instance.as_str().into();
-                session.writes_until_refused = storage.writes_until_refused;
-                session.fences = storage.fences && !storage.id.is_empty();
-            }
+            session.note_abilities(request);
             if node.role == Role::Datanode
                 && !session.fences
                 && session.leader.leadership().fencing().is_required()
             {
                 return Err(StreamEnd::Refused(Status::failed_precondition(NOT_FENCING_MESSAGE)));
             }
-            let said = Handshake {
-                lock: session.lock.as_deref(),
-                storage: &session.storage,
-                instance: &session.instance,
-                writes_until_refused: session.writes_until_refused,
-                fences: session.fences,
-                supports_ranges: session.takes_ranges,
-                checks_take_overs: session.checks_take_overs,
-                lists_stored_regions: session.lists_stored_regions,
-                takes_followers: session.takes_followers,
-                reports_hot_keys: session.reports_hot_keys,
-            };
-            match session.leader.identify(&node, process, &peer.addr, said, RECORD_TIMEOUT).await {
+            match session
+                .leader
+                .identify(&node, process, &peer.addr, session.handshake(), RECORD_TIMEOUT)
+                .await
+            {
                 ProcessStatus::Current => session.was_current = true,
                 ProcessStatus::Waiting => {}
                 ProcessStatus::Stale(known) => return Ok(stream_close::stale_response(session, known)),

@@ -245,6 +245,7 @@ impl AdminService {
             status.leader_addr = view.own_addr.unwrap_or_default();
             status.leader_name.clone_from(&self.name);
             status.installation = leader.installation();
+            status.complete_region_id = leader.complete_region_id();
             status.heartbeats = leader.heartbeat_count();
             status.fencing = Some(self.fencing_summary(&leader));
             status.heartbeat_interval_ms = millis(leader.nodes().heartbeat_interval());

@@ -11,17 +11,18 @@ use metasrv_core::id::Fence;
 use metasrv_core::lease::LeadershipLease;
 use metasrv_core::time::{BootTime, Clock};
 use metasrv_leader::{Candidate, TakeoverError, resign, take_over};
-use metasrv_store::schema::keys::Keys;
+use metasrv_proto::admin::CandidateRecord;
 use metasrv_store::schema::record;
 use metasrv_store::schema::terms::StoredTerms;
 use metasrv_store::store::embedded::{EmbeddedStore, recovery};
-use metasrv_store::store::{Change, Outcome, Store, StoreError, Txn};
+use metasrv_store::store::{Change, Outcome, StoreError, Txn};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::error::ServeError;
 use super::shutdown::wait_for;
 use crate::election::ElectionHandle;
+use crate::election::observer::{ElectionView, embedded_view};
 
 /// The mechanism by which this replica gains and gives up leadership.
 pub enum Coordination {
@@ -40,10 +41,10 @@ pub enum Coordination {
         leading: JoinSet<()>,
         /// Reopens the embedded store after a disk failure.
         keeper: StoreKeeper,
-        /// The embedded metadata store.
-        store: Arc<dyn Store>,
-        /// The layout of keys in the store.
-        keys: Keys,
+        /// The settings and the store with which this replica leads.
+        candidate: Box<Candidate>,
+        /// Publishes the leader's record to the replica's services.
+        viewed: watch::Sender<ElectionView>,
         /// Publishes the leader state to the replica's services.
         seen: watch::Sender<Option<Arc<ActiveLeader>>>,
     },
@@ -69,17 +70,31 @@ impl Coordination {
                 ServeError::Task("election loop")
             }
             // Only a failed task is fatal. The task that waits out the leases of earlier terms ends normally.
-            Coordination::Embedded { leader, leading, keeper, .. } => loop {
+            Coordination::Embedded { leader, leading, keeper, candidate, viewed, seen } => loop {
                 tokio::select! {
                     biased;
-                    () = leader.writer().superseded() => return ServeError::Outranked(leader.term()),
+                    () = leader.writer().superseded() => {}
                     () = leader.writer().fence_lost() => return ServeError::Takeover(TakeoverError::KeyGone),
                     error = keeper.wait_for_failure() => return error,
                     Some(ended) = leading.join_next() => if let Err(error) = ended {
                         tracing::error!(%error, "leader task panicked");
                         return ServeError::Task("leader");
+                    } else {
+                        continue;
                     },
                 }
+                if candidate.installations.known_id() == leader.installation() {
+                    return ServeError::Outranked(leader.term());
+                }
+                // A recovery has returned the store to another installation.
+                leader.end();
+                seen.send_replace(None);
+                leading.shutdown().await;
+                match take_over_embedded(Candidate::clone(candidate)).await {
+                    Ok(led) => (*leader, *leading) = led,
+                    Err(error) => return error,
+                }
+                publish_embedded(leader, candidate, viewed, seen);
             },
         }
     }
@@ -94,18 +109,30 @@ impl Coordination {
                     tracing::error!(%error, "election loop failed during shutdown; its lease will expire");
                 }
             }
-            Coordination::Embedded { leader, leading, store, keys, seen, .. } => {
+            Coordination::Embedded { leader, leading, candidate, seen, .. } => {
                 leader.leadership().stop_granting();
                 leader.writer().drain(drain_timeout).await;
                 leader.end();
                 seen.send_replace(None);
                 while leading.join_next().await.is_some() {}
                 let (fence, own) = leader.resignation_record().await;
-                let outcome = resign(store.as_ref(), keys, &fence, own, None).await;
+                let outcome = resign(candidate.store.as_ref(), &candidate.keys, &fence, own, None).await;
                 tracing::info!(term = %leader.term(), ?outcome, "resigned");
             }
         }
     }
+}
+
+/// Announces the leader of embedded mode to the replica's services.
+pub fn publish_embedded(
+    leader: &Arc<ActiveLeader>,
+    candidate: &Candidate,
+    viewed: &watch::Sender<ElectionView>,
+    seen: &watch::Sender<Option<Arc<ActiveLeader>>>,
+) {
+    let own = CandidateRecord { term: leader.term().0, ..candidate.record.clone() };
+    viewed.send_replace(embedded_view(own, candidate.clock.now()));
+    seen.send_replace(Some(Arc::clone(leader)));
 }
 
 /// Owns the background task that reopens the embedded store after a disk failure. Dropping this value stops
@@ -236,7 +263,6 @@ mod tests {
     use std::time::Duration;
 
     use metasrv_core::timing::Timing;
-    use metasrv_proto::admin::CandidateRecord;
     use metasrv_store::schema::keys::Keys;
     use metasrv_store::store::memory::MemoryStore;
 

@@ -18,6 +18,7 @@ mod operations;
 mod overview;
 mod parts;
 mod process;
+mod recover;
 mod regions;
 mod replica;
 mod routes;
@@ -217,9 +218,10 @@ fn build_services(
         OverviewService::new(Arc::clone(&shared), Arc::clone(&store), keys.clone(), closed.clone());
     parts.tasks.spawn("overview publisher", overview.publish(Arc::clone(&admin)));
     let overview = OverviewServer::with_interceptor(overview, shared.admission.admins_and_replicas());
-    let operations = OperationsService::new(Arc::clone(&shared), store, keys.clone());
+    let recoverer = Arc::new(recover::Recoverer::new(Arc::clone(&shared), Arc::clone(&store), keys.clone()));
+    let operations = OperationsService::new(Arc::clone(&shared), store, keys.clone(), Arc::clone(&recoverer));
     let inspection = InspectionService::new(name.clone(), Arc::clone(&shared), health, process);
-    let supervisor = SupervisorService::new(Arc::clone(&shared));
+    let supervisor = SupervisorService::new(Arc::clone(&shared), recoverer);
     parts.tasks.spawn("stop notice relay", supervisor.relay());
     let keyspaces = KeyspacesService::new(Arc::clone(&shared), parts.routes.clone());
     let services = Routes::new(HeartbeatService::new(shared))
@@ -227,7 +229,10 @@ fn build_services(
         .add_service(overview)
         .add_service(OperationsServer::with_interceptor(operations, admins.clone()))
         .add_service(InspectionServer::with_interceptor(inspection, admins))
-        .add_service(SupervisorServer::new(supervisor))
+        .add_service(
+            SupervisorServer::new(supervisor)
+                .max_decoding_message_size(metasrv_base::limits::MAX_MESSAGE_BYTES),
+        )
         .add_service(KeyspacesServer::new(keyspaces))
         .add_service(RoutesServer::new(RoutesService::new(parts.routes.clone(), closed)))
         .add_service(listener::reflection());

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
+use metasrv_base::actor;
 use metasrv_base::limits::{MAX_RESTART_DURATION, MIN_DURATION_MS};
 use metasrv_control::commands::Command;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey};
@@ -22,9 +23,9 @@ use metasrv_proto::admin::{
     DropRegionRequest, DropRegionResponse, ExplainRegionRequest, ExplainRegionResponse, FencingRequest,
     FencingResponse, GetBalanceRequest, GetBalanceResponse, GetFailoverRequest, GetFailoverResponse,
     ListEventsRequest, ListEventsResponse, ListProceduresRequest, ListProceduresResponse,
-    MigrateRegionRequest, MigrateRegionResponse, RebalanceRequest, RebalanceResponse, SetBalanceRequest,
-    SetFailoverRequest, SetFollowersRequest, SetFollowersResponse, SetMaintenanceRequest, StatsRecord,
-    UnpinRegionsRequest, UnpinRegionsResponse,
+    MigrateRegionRequest, MigrateRegionResponse, RebalanceRequest, RebalanceResponse, RecoverRequest,
+    RecoverResponse, SetBalanceRequest, SetFailoverRequest, SetFollowersRequest, SetFollowersResponse,
+    SetMaintenanceRequest, StatsRecord, UnpinRegionsRequest, UnpinRegionsResponse,
 };
 use metasrv_store::schema::keys::Keys;
 use metasrv_store::schema::record;
@@ -33,6 +34,7 @@ use metasrv_store::store::Store;
 use tonic::{Request, Response, Status};
 
 use super::admin::MAX_GROUP_BYTES;
+use super::recover::Recoverer;
 use super::{grpc_status, history};
 use crate::heartbeat::service::ReplicaState;
 
@@ -50,12 +52,18 @@ pub struct OperationsService {
     shared: Arc<ReplicaState>,
     store: Arc<dyn Store>,
     keys: Keys,
+    recoverer: Arc<Recoverer>,
 }
 
 impl OperationsService {
     /// Creates the service from the replica's shared state and its store.
-    pub fn new(shared: Arc<ReplicaState>, store: Arc<dyn Store>, keys: Keys) -> OperationsService {
-        OperationsService { shared, store, keys }
+    pub fn new(
+        shared: Arc<ReplicaState>,
+        store: Arc<dyn Store>,
+        keys: Keys,
+        recoverer: Arc<Recoverer>,
+    ) -> OperationsService {
+        OperationsService { shared, store, keys, recoverer }
     }
 
     async fn send_command<R: Command>(
@@ -151,6 +159,15 @@ impl Operations for OperationsService {
     ) -> Result<Response<ConfirmRestoreResponse>, Status> {
         let check = |request: &ConfirmRestoreRequest| grpc_status::check_reason(&request.reason);
         self.handle_command("confirm_restore", request, check).await
+    }
+
+    async fn recover(&self, request: Request<RecoverRequest>) -> Result<Response<RecoverResponse>, Status> {
+        // In a task, the command ends its leader's term even if the caller disconnects after the write.
+        let recoverer = Arc::clone(&self.recoverer);
+        let task = tokio::spawn(actor::inherit(async move { recoverer.recover(request.into_inner()).await }));
+        let result =
+            task.await.unwrap_or_else(|error| Err(Status::internal(format!("the recovery failed: {error}"))));
+        grpc_status::count_and_respond(&self.shared, "recover", result)
     }
 
     async fn explain_region(

@@ -30,7 +30,7 @@ use metasrv_tls::{ClientTls, Dialer};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
-use super::coordination::{Coordination, lead_embedded, open_store};
+use super::coordination::{Coordination, lead_embedded, open_store, publish_embedded};
 use super::error::ServeError;
 use super::replica::ReplicaService;
 use super::store_wrapper::StoreWrapper;
@@ -265,14 +265,12 @@ impl ReplicaParts {
         let source = Arc::new(EmbeddedSource::new(Arc::clone(&opened), self.keys.route_table_range()));
         self.tasks.spawn("the route table", board::sync_routes(self.routes.clone(), source));
         let store: Arc<dyn Store> = opened;
-        let led = lead_embedded(self.candidate(&store), &mut keeper, shutdown.clone()).await?;
+        let candidate = Box::new(self.candidate(&store));
+        let led = lead_embedded(Candidate::clone(&candidate), &mut keeper, shutdown.clone()).await?;
         let Some((leader, leading)) = led else { return Ok(None) };
-        let own = CandidateRecord { term: leader.term().0, ..self.record.clone() };
-        self.view_tx.send_replace(observer::embedded_view(own, self.clock.now()));
-        self.leader_tx.send_replace(Some(Arc::clone(&leader)));
-        let (keys, seen) = (self.keys.clone(), self.leader_tx.clone());
-        let coordination =
-            Coordination::Embedded { leader, leading, keeper, store: Arc::clone(&store), keys, seen };
+        let (viewed, seen) = (self.view_tx.clone(), self.leader_tx.clone());
+        publish_embedded(&leader, &candidate, &viewed, &seen);
+        let coordination = Coordination::Embedded { leader, leading, keeper, candidate, viewed, seen };
         Ok(Some(StartedReplica { store, coordination, replica: None, probing: None }))
     }
 }

@@ -19,10 +19,14 @@ use metasrv_core::id::{ClusterId, NodeId, NodeKey};
 use metasrv_leader::ControlError;
 use metasrv_proto::admin::certify_end_request::How;
 use metasrv_proto::admin::supervisor_server::Supervisor;
-use metasrv_proto::admin::{CertifyEndRequest, CertifyEndResponse, LeaveRequest, LeaveResponse};
+use metasrv_proto::admin::{
+    CertifyEndRequest, CertifyEndResponse, LeaveRequest, LeaveResponse, OfferStorageRequest,
+    OfferStorageResponse,
+};
 use tonic::{Request, Response, Status};
 
 use super::grpc_status;
+use super::recover::Recoverer;
 use crate::heartbeat::service::ReplicaState;
 use relay::LeaveRelay;
 
@@ -30,12 +34,13 @@ use relay::LeaveRelay;
 pub struct SupervisorService {
     shared: Arc<ReplicaState>,
     relay: Arc<LeaveRelay>,
+    recoverer: Arc<Recoverer>,
 }
 
 impl SupervisorService {
     /// Creates the service from the replica's shared state.
-    pub fn new(shared: Arc<ReplicaState>) -> SupervisorService {
-        SupervisorService { shared, relay: Arc::default() }
+    pub fn new(shared: Arc<ReplicaState>, recoverer: Arc<Recoverer>) -> SupervisorService {
+        SupervisorService { shared, relay: Arc::default(), recoverer }
     }
 
     /// Returns the task that passes the notices of stopping datanodes on to the next leader. It never ends.
@@ -132,6 +137,16 @@ impl Supervisor for SupervisorService {
         self.shared.admission.require_node(&peer(&request), &node)?;
         let result = self.certify(request.get_ref()).await;
         grpc_status::count_and_respond(&self.shared, "certify_end", result)
+    }
+
+    async fn offer_storage(
+        &self,
+        request: Request<OfferStorageRequest>,
+    ) -> Result<Response<OfferStorageResponse>, Status> {
+        let node =
+            NodeKey::datanode(ClusterId(request.get_ref().cluster_id), NodeId(request.get_ref().node_id));
+        self.shared.admission.require_node(&peer(&request), &node)?;
+        self.recoverer.offer(request.into_inner()).map(Response::new)
     }
 
     async fn leave(&self, request: Request<LeaveRequest>) -> Result<Response<LeaveResponse>, Status> {

@@ -10,8 +10,9 @@ use std::sync::Arc;
 
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::node_regions::Route;
+use metasrv_core::served::Served;
 use metasrv_core::time::BootTime;
-use metasrv_proto::admin::{RegionPart, RouteRecord};
+use metasrv_proto::admin::{self, RegionPart, RouteRecord};
 use metasrv_proto::key::PackedRange;
 
 /// A region's route, and the time of the last lease granted under it.
@@ -72,9 +73,27 @@ pub struct SharedAttributes {
     pub restored: Epoch,
     /// Whether an operator named the region's datanode, so that no automatic move by count takes the region.
     pub pinned: bool,
+    /// The newest state that the region is known to have had under an earlier epoch.
+    pub served: Option<Served>,
+    /// The same for the source of `takes_over`.
+    pub source_served: Option<Served>,
+}
+
+/// Converts a region's state to its protobuf form.
+pub fn served_to_proto(served: Served) -> admin::Served {
+    admin::Served { epoch: served.epoch.0, position: served.position }
+}
+
+fn served_from_proto(served: admin::Served) -> Served {
+    Served::new(Epoch(served.epoch), served.position)
 }
 
 impl SharedAttributes {
+    /// Returns the state that the source of the take-over must have, while there is a take-over.
+    pub fn source_served(&self) -> Option<Served> {
+        self.source_served.filter(|_| self.takes_over.is_some())
+    }
+
     fn new(reason: &str, group: &str) -> SharedAttributes {
         let group = (!group.is_empty()).then(|| Arc::from(group));
         SharedAttributes { reason: reason.to_owned(), group, ..SharedAttributes::default() }
@@ -96,6 +115,8 @@ impl RouteAttributes {
             bound_is_kept: route.bound_is_kept,
             restored: Epoch(route.restored_epoch),
             pinned: route.pinned,
+            served: route.served.map(served_from_proto),
+            source_served: route.source_served.map(served_from_proto),
             ..SharedAttributes::new(&route.reason, &route.group)
         };
         RouteAttributes { common: Arc::new(common), range: route.range.as_ref().map(PackedRange::from) }

@@ -48,6 +48,11 @@ pub fn region_id_floor(last: u64) -> u64 {
     last.max(last.saturating_add(REGION_ID_MARGIN).min(MAX_REGION_ID))
 }
 
+/// Returns an epoch above any that a region may have had, if `highest` is the highest known one.
+pub fn epoch_floor(highest: u64) -> u64 {
+    highest.max(highest.saturating_add(EPOCH_MARGIN).min(MAX_EPOCH)).saturating_add(1)
+}
+
 /// The highest term, epoch and region id in a set of records. A field is 0 if the records contain no such
 /// value.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use metasrv_base::event_kind::EventKind;
 use metasrv_core::id::Role;
 use metasrv_proto::admin::{
-    CounterRecord, EventsRecord, RecoveryRecord, RestoreFloors, RouteRecord, StoredEvent,
+    CounterRecord, EventsRecord, NodeLeaseRecord, RecoveryRecord, RestoreFloors, RouteRecord, ServedRegion,
+    StoredEvent,
 };
 use prost::Message as _;
 
@@ -22,7 +23,7 @@ pub type Target = BTreeMap<String, Vec<u8>>;
 /// | records | treatment |
 /// | --- | --- |
 /// | `term/current`, `sequence/region` | set to the floors |
-/// | `region/…` | kept, with the floor epoch. Routes of keyspaces are marked, so that the leader compares them with the storage |
+/// | `region/…` | kept, with the floor epoch and the state that their lease record has. Routes of keyspaces are marked, so that the leader compares them with the storage |
 /// | `placement/…` | kept unchanged, because they name no epoch. Followers adopt the floor epoch once the region's leader has reported it |
 /// | `backup/recovery` | rewritten, keeping the snapshot's warnings |
 /// | `procedure/…` | omitted, because their epochs are obsolete and the nodes have moved on. Their regions stay where the routes place them |
@@ -38,6 +39,11 @@ pub fn target(
     let whole = |name: &str| format!("{}{name}", keys.all());
     let reserved: BTreeSet<_> =
         snapshot.records.iter().filter_map(|saved| keys.parse_term_spare(&whole(&saved.key))).collect();
+    let leases = snapshot.records.iter().filter(|saved| keys.parse_lease(&whole(&saved.key)).is_some());
+    let leases = leases.filter_map(|saved| decode::<NodeLeaseRecord>(&saved.key, &saved.value));
+    let mut served: Vec<ServedRegion> = leases.flat_map(|lease| lease.served).collect();
+    served.sort_unstable_by_key(|served| served.epoch);
+    let served: BTreeMap<u64, ServedRegion> = served.into_iter().map(|it| (it.region_id, it)).collect();
     let mut procedures: u64 = 0;
     let mut target = Target::new();
     for SavedRecord { key, value } in &snapshot.records {
@@ -51,7 +57,7 @@ pub fn target(
             continue;
         }
         let value = match keys.parse_region(&key) {
-            Some(_) => route_with_epoch(&key, value, floors.epoch),
+            Some(region) => route_with_epoch(&key, value, floors.epoch, served.get(&region.0)),
             None => value.clone(),
         };
         target.insert(key, value);
@@ -63,7 +69,7 @@ pub fn target(
         saved_region_id: snapshot.header.high_water_marks.region,
         floor_region_id: floors.region_id,
         compared_storages: Vec::new(),
-        warnings: earlier.map(|earlier| earlier.warnings).unwrap_or_default(),
+        ..earlier.unwrap_or_default()
     };
     target.insert(keys.recovery(), record::encode(&recovery));
     // The event id is unique: no leader has the floor term, because the next leader's term is above it.
@@ -76,14 +82,22 @@ pub fn target(
 
 /// Returns the encoded route with its epoch replaced. The new fields are appended, and protobuf merges them
 /// on decoding. This preserves unknown fields written by a newer version.
-fn route_with_epoch(key: &str, value: &[u8], epoch: u64) -> Vec<u8> {
+fn route_with_epoch(key: &str, value: &[u8], epoch: u64, served: Option<&ServedRegion>) -> Vec<u8> {
+    /// The number of the field `RouteRecord.served`.
+    const SERVED_TAG: u32 = 15;
+    let route = decode_route(key, value).unwrap_or_default();
     // A route that was saved with `restored_epoch` set keeps that value, because its own epoch comes from an
     // earlier restore.
-    let unmarked =
-        decode_route(key, value).filter(|route| route.range.is_some() && route.restored_epoch == 0);
-    let restored_epoch = unmarked.map_or(0, |route| route.epoch);
+    let restored_epoch = if route.range.is_some() && route.restored_epoch == 0 { route.epoch } else { 0 };
     let mut value = value.to_vec();
     value.extend(RouteRecord { epoch, restored_epoch, ..RouteRecord::default() }.encode_to_vec());
+    if let Some(served) = served.filter(|served| served.epoch == route.epoch) {
+        // The usual encoding omits a position of 0, and the merge would then keep the earlier epoch's position.
+        let mut fields = Vec::new();
+        prost::encoding::uint64::encode(1, &served.epoch, &mut fields);
+        prost::encoding::uint64::encode(2, &served.position, &mut fields);
+        prost::encoding::bytes::encode(SERVED_TAG, &fields, &mut value);
+    }
     value
 }
 

@@ -77,6 +77,7 @@ const OUTPUTS: &[(&[&str], Shape, &str)] = &[
     (&["snapshot restore"], Shape::One, "ctl/src/snapshot/restore.rs RestoreReport"),
     (&["snapshot restore --dry-run"], Shape::One, "ctl/src/snapshot/restore.rs RestorePlan"),
     (&["snapshot confirm"], Shape::One, "ctl/src/snapshot/confirm.rs Confirmation"),
+    (&["recover"], Shape::One, "ctl/src/recover.rs RecoveryPlan"),
     (&["--dry-run"], Shape::One, "ctl/src/dry_run.rs DryRunPlan"),
 ];
 

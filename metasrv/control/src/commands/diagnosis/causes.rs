@@ -185,6 +185,10 @@ impl Diagnosis<'_> {
     /// Examines a datanode that sends heartbeats but does not write to the region.
     fn open_failure(&mut self, key: &NodeKey, node: &Node, region: RegionId) -> Fault {
         let (cx, now) = (self.cx, self.now);
+        if let Some(why) = cx.leader.recovery().behind.get(&region).filter(|_| !node.lacks_data_of(region)) {
+            let text = format!("region {region} stays closed on {}: {why}", node.storage_name());
+            return Fault::new(FaultKind::StorageBehind, key, text);
+        }
         let lacks_data = node.lacks_data_of(region) && node.failure(region).is_none();
         let mut moves = false;
         if node.unserved_reason(region).is_some() {
@@ -203,8 +207,9 @@ impl Diagnosis<'_> {
             let why = format!("\"{}\" ({attempts}, the last {ago} ago){next}", failure.why);
             (FaultKind::OpenFails, why, Some(failure.since))
         } else if lacks_data {
-            let (needed, own) = (node.storage_of(region), &node.storage);
-            let why = format!("the data is in storage {needed}, but the datanode has storage {own}");
+            let (needed, own) = (node.storage_name_of(region), node.storage_name());
+            let copy = if node.storage_info.copy_of.is_empty() { "" } else { ", which is a copy" };
+            let why = format!("the data is in {needed}, but the datanode has {own}{copy}");
             (FaultKind::LacksData { moves }, why, None)
         } else if let Some(from) = node.taken_over.get(&region) {
             return Fault {

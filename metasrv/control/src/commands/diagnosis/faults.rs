@@ -59,6 +59,8 @@ pub enum FaultKind {
     /// The datanode has failed, and other datanodes are opening its regions.
     FailingOver,
     OpenFails,
+    /// The storage lacks a state that a region has served.
+    StorageBehind,
     LacksData {
         moves: bool,
     },
@@ -152,7 +154,9 @@ impl Fault {
             FaultKind::Restarting { .. } => CauseCode::RestartPlanned,
             FaultKind::Absent { absence: Absence::ShutDown, .. } => CauseCode::NodeStopped,
             FaultKind::Absent { .. } | FaultKind::Restarted | FaultKind::FailingOver => CauseCode::NodeLost,
-            FaultKind::OpenFails | FaultKind::LacksData { .. } => CauseCode::OpenFailed,
+            FaultKind::OpenFails | FaultKind::StorageBehind | FaultKind::LacksData { .. } => {
+                CauseCode::OpenFailed
+            }
             FaultKind::WritesStuck => CauseCode::WritesStuck,
             FaultKind::PortUnreachable { .. } => CauseCode::PortUnreachable,
             FaultKind::ChecksFail { .. } => CauseCode::NodeImpaired,
@@ -202,6 +206,7 @@ impl Fault {
                 )
             }
             FaultKind::OpenFails => shared("cannot open regions"),
+            FaultKind::StorageBehind => shared("have an older storage than the metadata"),
             FaultKind::LacksData { .. } => shared("lack the data of their regions"),
             FaultKind::WritesStuck => shared("have stuck writes"),
             FaultKind::PortUnreachable { .. } => shared("accept no connections"),
@@ -256,6 +261,12 @@ impl Fault {
             }
             (FaultKind::Restarted | FaultKind::LacksData { moves: true }, _) => manual(NO_ACTION.to_owned()),
             (FaultKind::LacksData { .. }, _) => manual(format!("Restart {names} with the former storage.")),
+            (FaultKind::StorageBehind, _) => (
+                "If the storage was replaced by mistake, put the newer one back. Otherwise adopt it as it is, which \
+                 gives up the writes that it lacks. The command shows its plan first."
+                    .to_owned(),
+                "metactl recover".to_owned(),
+            ),
             (FaultKind::OpenFails, _) => manual(format!(
                 "Fix the error on {names}: check {its} log, free space and file permissions. The leader retries \
                  automatically."

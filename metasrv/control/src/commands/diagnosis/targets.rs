@@ -75,6 +75,8 @@ struct DeadEnd {
     nodes: Vec<NodeId>,
     /// Up to [`MAX_LOSS_REGIONS`] and one more of the regions whose storage is missing.
     regions: BTreeSet<RegionId>,
+    /// Whether one of the datanodes has a copy of a storage.
+    has_copy: bool,
 }
 
 impl TargetSearch {
@@ -114,7 +116,7 @@ impl TargetSearch {
             match self.search(cx, (key, node), region, (source != Source::Absent).then_some(key.id)).cloned()
             {
                 Some(Ok(_)) => continue,
-                Some(Err(obstacle)) => self.record(obstacle, source, key, region),
+                Some(Err(obstacle)) => self.record(obstacle, source, (key, node), region),
                 None => {}
             }
             all_can_move = false;
@@ -128,7 +130,7 @@ impl TargetSearch {
             let text = "no datanode that passes its storage checks can take the remaining regions".to_owned();
             let obstacle =
                 Obstacle { text, fixes: Vec::new(), wanted: String::new(), is_storage_missing: false };
-            self.record(obstacle, Source::Impaired, key, region);
+            self.record(obstacle, Source::Impaired, (key, node), region);
         }
     }
 
@@ -153,11 +155,18 @@ impl TargetSearch {
         }
         Some(self.results.entry(class).or_insert_with(|| {
             let snapshot = RegionSnapshot::from_route(&cx.leader, node, region, route);
-            place(candidates, key, snapshot.needs()).ok_or_else(|| explain(candidates, key, snapshot.needs()))
+            place(candidates, key, snapshot.needs())
+                .ok_or_else(|| explain(candidates, key, snapshot.needs(), &node.storage_name_of(region)))
         }))
     }
 
-    fn record(&mut self, obstacle: Obstacle, source: Source, key: &NodeKey, region: RegionId) {
+    fn record(
+        &mut self,
+        obstacle: Obstacle,
+        source: Source,
+        (key, node): (&NodeKey, &Node),
+        region: RegionId,
+    ) {
         let is_storage_missing = obstacle.is_storage_missing;
         let same = self.dead_ends.iter().position(|it| {
             (it.source, it.cluster, &it.obstacle.fixes, it.obstacle.is_storage_missing)
@@ -166,9 +175,17 @@ impl TargetSearch {
         let index = same.unwrap_or(self.dead_ends.len());
         if same.is_none() && index < MAX_DEAD_ENDS {
             let (nodes, regions) = (Vec::new(), BTreeSet::new());
-            self.dead_ends.push(DeadEnd { obstacle, source, cluster: key.cluster, nodes, regions });
+            self.dead_ends.push(DeadEnd {
+                obstacle,
+                source,
+                cluster: key.cluster,
+                nodes,
+                regions,
+                has_copy: false,
+            });
         }
         let Some(dead_end) = self.dead_ends.get_mut(index) else { return };
+        dead_end.has_copy |= !node.storage_info.copy_of.is_empty();
         if dead_end.nodes.last() != Some(&key.id) {
             dead_end.nodes.push(key.id);
         }
@@ -207,12 +224,15 @@ impl DeadEnd {
         };
         let if_lost = format!("{advice} If the storage is lost for good,");
         match self.source {
-            Source::LacksData if *is_storage_missing => no_target(
-                format!("{if_lost} reopen {regions} empty. This gives up the data, and cannot be undone."),
-                accept_loss,
+            Source::LacksData if *is_storage_missing && self.has_copy => no_target(
+                format!(
+                    "{advice} If the copy replaces that storage, adopt the copy, which gives up the writes that it lacks. \
+                     The command shows its plan first."
+                ),
+                "metactl recover".to_owned(),
             ),
-            // The datanode may only be rebooting, so the command that gives up its data is not offered as the cure.
-            Source::Absent if *is_storage_missing => no_target(
+            // A reboot or a wrong setting can be the cause, so the command that gives up the data is not offered as the cure.
+            Source::Absent | Source::LacksData if *is_storage_missing => no_target(
                 format!("{if_lost} `{accept_loss}` reopens {regions} empty, and gives up the data."),
                 String::new(),
             ),
@@ -226,7 +246,7 @@ fn place(candidates: &[Candidate], from: &NodeKey, needs: Needs<'_>) -> Option<N
 }
 
 /// Explains why no candidate meets `needs`, and finds the fewest changes of settings that would make one eligible.
-fn explain(candidates: &[Candidate], from: &NodeKey, needs: Needs<'_>) -> Obstacle {
+fn explain(candidates: &[Candidate], from: &NodeKey, needs: Needs<'_>, storage: &str) -> Obstacle {
     let fixes = candidates.iter().filter_map(|it| find_fixes(it, from, needs)).min_by_key(Vec::len);
     let zones =
         format!("{} {}", if needs.zones.len() == 1 { "zone" } else { "zones" }, format_list(needs.zones));
@@ -241,8 +261,7 @@ fn explain(candidates: &[Candidate], from: &NodeKey, needs: Needs<'_>) -> Obstac
             describe_exclusions(candidates, Some(from.id), needs)
         ),
     };
-    let storage =
-        if needs.storage.is_empty() { String::new() } else { format!(" with storage {}", needs.storage) };
+    let storage = if needs.storage.is_empty() { String::new() } else { format!(" with {storage}") };
     let zone = if needs.zones.is_empty() { String::new() } else { format!(" in {zones}") };
     let mut alive = candidates.iter().filter(|it| it.reach == Reach::Heard).peekable();
     // The source counts too, because it may have restarted with another storage. An absent source still looks alive

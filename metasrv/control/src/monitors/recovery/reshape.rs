@@ -8,12 +8,14 @@ use metasrv_core::grant::Reported;
 use metasrv_core::guard::{Rule, enabled};
 use metasrv_core::id::{Epoch, NodeKey, RegionId};
 use metasrv_core::recovery::{Claim, Owner, Part, Span, Step, plan, steps};
+use metasrv_core::served::Served;
 use metasrv_proto::admin::{KeyRange, RegionPart, StoredEvent};
-use metasrv_proto::key_text::format_bound;
 use metasrv_store::schema::event;
 use metasrv_store::schema::region::{Region, SharedAttributes};
 use metasrv_store::store::MAX_CHANGES;
 
+use super::plan::{describe_range, ranges};
+use super::reroute::ANY_EPOCH;
 use crate::context::storage_calls::StorageListing;
 use metasrv_leader::mailbox::HeartbeatMailbox;
 use metasrv_leader::{Leader, RelocateError, RouteEdit};
@@ -76,11 +78,26 @@ impl ReshapedRoutes {
     }
 }
 
-/// Gives the marked routes of one storage the ranges that its listing shows.
+/// Returns the recorded ranges by keyspace.
+pub fn stored_claims(listing: &StorageListing) -> BTreeMap<u64, Vec<Claim>> {
+    let mut stored: BTreeMap<u64, Vec<Claim>> = BTreeMap::new();
+    for (id, epoch, range) in ranges(listing).filter(|_| enabled(Rule::RestoreAdoptsRanges)) {
+        stored.entry(range.keyspace_id).or_default().push(Claim::new(
+            id,
+            epoch,
+            Span::new(&range.start, &range.end),
+        ));
+    }
+    stored
+}
+
+/// Gives the marked routes of one storage the ranges that its listing shows. `is_confirmed` means that an operator has
+/// agreed to serve what the storage has, so that the routes of that plan are not held.
 pub async fn reshape(
     leader: &Leader,
     routes: Vec<MarkedRoute>,
     listing: &StorageListing,
+    is_confirmed: bool,
 ) -> Result<ReshapedRoutes, RelocateError> {
     // If the store was lost twice, the storage has ids and epochs above the floors of the restore.
     let last_listed = listing.keys().next_back().map_or(0, |last| last.0);
@@ -88,23 +105,14 @@ pub async fn reshape(
     let epochs = listing.values().map(|stored| Epoch(stored.storage_epoch));
     let epoch = epochs.chain(routes.iter().map(|route| route.region.epoch)).max().unwrap_or_default();
     let mut reshaped = ReshapedRoutes { ready: Vec::new(), held: BTreeMap::new(), epoch };
-
-    let mut stored: BTreeMap<u64, Vec<Claim>> = BTreeMap::new();
-    for (id, region) in listing.iter().filter(|_| enabled(Rule::RestoreAdoptsRanges)) {
-        for (epoch, range) in
-            region.stored_ranges.iter().filter_map(|it| Some((it.epoch, it.range.as_ref()?)))
-        {
-            let claim = Claim::new(*id, Epoch(epoch), Span::new(&range.start, &range.end));
-            stored.entry(range.keyspace_id).or_default().push(claim);
-        }
-    }
+    let mut stored = stored_claims(listing);
     let mut keyspaces: BTreeMap<u64, KeyspaceRoutes> = BTreeMap::new();
     for route in routes {
         keyspaces.entry(route.range.keyspace_id).or_default().insert(route.range.start.clone(), route);
     }
     for (keyspace, division) in keyspaces {
         let stored = stored.remove(&keyspace).unwrap_or_default();
-        reshape_keyspace(leader, division, &stored, &mut reshaped).await?;
+        reshape_keyspace(leader, division, (listing, &stored), is_confirmed, &mut reshaped).await?;
     }
     Ok(reshaped)
 }
@@ -115,7 +123,8 @@ type KeyspaceRoutes = BTreeMap<Vec<u8>, MarkedRoute>;
 async fn reshape_keyspace(
     leader: &Leader,
     mut division: KeyspaceRoutes,
-    stored: &[Claim],
+    (listing, stored): (&StorageListing, &[Claim]),
+    is_confirmed: bool,
     reshaped: &mut ReshapedRoutes,
 ) -> Result<(), RelocateError> {
     let claim = |route: &MarkedRoute| {
@@ -151,7 +160,15 @@ async fn reshape_keyspace(
         let Some(mut route) = division.remove(&span.start) else { continue };
         match owner {
             Owner::Stored(_) => route.change(|common| SharedAttributes { takes_over: None, ..common }),
+            Owner::Saved(_) if lacks_split(&route, listing, stored) => {
+                let served = Some(Served::new(ANY_EPOCH, 0));
+                route.change(|common| SharedAttributes { served, ..common });
+            }
             Owner::Saved(_) => {}
+            held if is_confirmed && route.region.attributes.restored == ANY_EPOCH => {
+                let takes_over = Some(Arc::new(part_of(&route, held.source(), stored)));
+                route.change(|common| SharedAttributes { takes_over, ..common });
+            }
             held => {
                 let (id, why) =
                     hold_region(leader, route, held.source(), stored, reshaped.next_epoch()).await?;
@@ -162,6 +179,23 @@ async fn reshape_keyspace(
         reshaped.ready.push(route);
     }
     Ok(())
+}
+
+/// Returns whether the storage is from before the split that created a region of the snapshot. The route of a released
+/// version has no served state that would show this.
+fn lacks_split(route: &MarkedRoute, listing: &StorageListing, stored: &[Claim]) -> bool {
+    let (about, start) = (&route.region.attributes, &route.range.start);
+    let has_start = |span: &Span| span.start <= *start && (span.end.is_empty() || *start < span.end);
+    about.served.is_none()
+        && about.takes_over.is_none()
+        && !listing.contains_key(&route.id)
+        && stored.iter().any(|claim| has_start(&claim.span))
+}
+
+/// Returns the take-over by which a region gets its keys from `source`.
+fn part_of(route: &MarkedRoute, source: RegionId, stored: &[Claim]) -> RegionPart {
+    let newest = stored.iter().filter(|claim| claim.region == source).map(|claim| claim.epoch.0).max();
+    RegionPart { region_id: source.0, epoch: newest.unwrap_or(1), range: Some(route.range.clone()) }
 }
 
 /// Applies steps to the division and to the store, in one transaction.
@@ -181,7 +215,13 @@ async fn commit_steps(
                 let mut new = MarkedRoute { node: cut.node, id: *id, region, range };
                 // The origin of the bound is unknown. Keep it, because sharding by load must not remove a
                 // bound that an operator has set.
-                new.change(|common| SharedAttributes { takes_over: None, bound_is_kept: true, ..common });
+                new.change(|common| SharedAttributes {
+                    takes_over: None,
+                    bound_is_kept: true,
+                    served: None,
+                    source_served: None,
+                    ..common
+                });
                 if cut.range.start != *start {
                     cut.range.end.clone_from(start);
                     changed.insert(cut.range.start.clone());
@@ -200,7 +240,7 @@ async fn commit_steps(
             _ => {}
         }
     }
-    let why = "the storage has newer ranges than the restored snapshot";
+    let why = "the storage has other ranges than the routes";
     let mut edits: Vec<RouteEdit> = ended.iter().map(|route| route.edit(None)).collect();
     let dropped = |route: &MarkedRoute| event::region_dropped(&route.node, route.id, route.region.epoch, why);
     let mut events: Vec<StoredEvent> = ended.iter().map(dropped).collect();
@@ -234,9 +274,7 @@ async fn hold_region(
          Either the split did not finish, or the new region is missing from the storage",
         describe(&route)
     );
-    let newest = stored.iter().filter(|claim| claim.region == source).map(|claim| claim.epoch.0).max();
-    let part =
-        RegionPart { region_id: source.0, epoch: newest.unwrap_or(1), range: Some(route.range.clone()) };
+    let part = part_of(&route, source, stored);
     let known = route.region.attributes.takes_over.as_deref();
     if known.is_none_or(|known| known.region_id != part.region_id || known.range != part.range) {
         route.change(|common| SharedAttributes { takes_over: Some(Arc::new(part)), ..common });
@@ -247,15 +285,7 @@ async fn hold_region(
 }
 
 fn describe(route: &MarkedRoute) -> String {
-    let KeyRange { start, end, hashed, .. } = &route.range;
-    let (from, to) = (format_bound(start, *hashed), format_bound(end, *hashed));
-    let keys = match (start.is_empty(), end.is_empty()) {
-        (true, true) => "all keys".to_owned(),
-        (true, false) => format!("the keys below {to}"),
-        (false, true) => format!("the keys from {from} on"),
-        (false, false) => format!("the keys from {from} to {to}"),
-    };
-    format!("{keys} in keyspace {}", route.keyspace())
+    format!("{} in keyspace {}", describe_range(&route.range), route.keyspace())
 }
 
 /// Clears the marks of these routes, raises their epochs to at least `epoch`, and instructs their datanodes

@@ -136,7 +136,10 @@ impl Datanode {
             Action::UpgradeRegions(upgrade) => ("upgrade", &upgrade.regions),
             Action::PauseRegions(pause) => ("pause", &pause.regions),
             Action::FollowRegions(follow) => ("follow", &follow.regions),
-            Action::FindBound(_) | Action::CheckTakeOver(_) | Action::ListStoredRegions(_) => return None,
+            Action::FindBound(_)
+            | Action::CheckTakeOver(_)
+            | Action::ListStoredRegions(_)
+            | Action::UseCatalog(_) => return None,
         };
         self.received.extend(targets.iter().map(|target| (now, name, RegionId(target.region_id))));
         if self.is_silent || self.ignores.contains(name) {

@@ -96,6 +96,7 @@ impl Members {
             member.is_new =
                 node.balance_history.uptime.started_at().is_some_and(|at| now.since(at) < new_for);
             member.former_regions = node.balance_history.former_regions();
+            member.has_bucket = node.storage_info.is_bucket;
             members.by_node.insert(candidate.node, member);
             if let Some(Absence::Delayed(until)) = standstill {
                 members.next_ready_at = members.next_ready_at.min(until);
