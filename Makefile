@@ -73,7 +73,7 @@ help:
 	@echo '  make scale              create, list and drain 100,000 regions on 100 datanodes'
 	@echo '  make chaos              inject real faults and measure the pauses; ROUNDS=5 sets the rounds of each fault'
 	@echo '                          FAULT=leader-kill selects one fault. These prefixes select a group:'
-	@echo '                          leader-, etcd-, region-, keyspace-, fleet-, follower-, mixed (tests/README.md)'
+	@echo '                          leader-, etcd-, region-, keyspace-, fleet-, follower-, disaster-, mixed (tests/README.md)'
 	@echo '  make sharding           simulate sharding by load in virtual time; ARGS="--seeds 3" runs fewer seeds'
 	@echo 'Verify the protocol'
 	@echo '  make model              model-check the protocol, then remove each rule; ARGS=--steps prints the traces'
@@ -227,8 +227,8 @@ scale: etcd
 	$(RELEASE) --bin scale
 	METASRV_BIN_DIR=$(TARGET)/release $(TARGET)/release/scale $(ARGS)
 
-# Network namespaces need root. The fleet faults use both storages, and the follower faults PostgreSQL. Without FAULT, all faults run.
-FLEET_FAULTS := $(filter fleet-%,$(or $(FAULT),fleet-))
+# Network namespaces need root. The fleet faults and the disasters use all storages, and the follower faults PostgreSQL. Without FAULT, all faults run.
+FLEET_FAULTS := $(filter fleet-% disaster-%,$(or $(FAULT),fleet-))
 chaos: etcd $(if $(FLEET_FAULTS)$(findstring s3,$(ARGS)),s3) \
 		$(if $(FLEET_FAULTS)$(filter follower-%,$(FAULT))$(findstring postgres,$(ARGS)),postgres)
 	$(RELEASE) --bin chaos --bin kv-shard
@@ -326,9 +326,9 @@ deploy-tools: helm
 helm:
 	@sh tools/install-conda.sh $(TARGET)/helm kubernetes-helm=4.2.0 || [ -z "$$CI" ]
 
-# MinIO, and Garage as a server that must be refused.
+# MinIO and SeaweedFS, and Garage as a server that must be refused.
 s3:
-	@sh tools/install-conda.sh $(TARGET)/s3 minio-server=2025.01.20.14.49.07 garage=2.2.0 || [ -z "$$CI" ]
+	@sh tools/install-conda.sh $(TARGET)/s3 minio-server=2025.01.20.14.49.07 garage=2.2.0 seaweedfs=4.18 || [ -z "$$CI" ]
 
 # Without micromamba or conda, `cargo install --locked mdbook mdbook-mermaid` provides the two programs.
 mdbook:

@@ -122,7 +122,7 @@ impl Etcd {
         let peer = format!("http://{}", member.peer_addr());
         let arguments = [
             format!("--name={}", member.name),
-            format!("--data-dir={}", self.directory.join(format!("{}.data", member.name)).display()),
+            format!("--data-dir={}", self.data_directory(index).display()),
             format!("--listen-client-urls={client}"),
             format!("--advertise-client-urls={client}"),
             format!("--listen-peer-urls={peer}"),
@@ -138,6 +138,21 @@ impl Etcd {
         let namespace = member.place.namespace.as_deref();
         let process = Process::start_in(namespace, &member.name, &program(), arguments, &self.directory);
         self.members[index].process = Some(process);
+    }
+
+    /// Returns the data directory of a member.
+    pub fn data_directory(&self, index: usize) -> PathBuf {
+        self.directory.join(format!("{}.data", self.members[index].name))
+    }
+
+    /// Kills all members, deletes their data, and starts them again.
+    pub async fn erase(&mut self) {
+        for index in 0..self.members.len() {
+            self.kill_member(index);
+            std::fs::remove_dir_all(self.data_directory(index)).expect("the member has data");
+        }
+        (0..self.members.len()).for_each(|index| self.start_member(index));
+        self.ready().await;
     }
 
     /// Kills a member; its data stays.

@@ -31,7 +31,7 @@ use tokio::process::Command;
 
 const LIMIT: Duration = Duration::from_secs(40);
 
-async fn server() -> Option<(S3Server, TempDir)> {
+pub async fn server() -> Option<(S3Server, TempDir)> {
     if s3::is_missing() {
         return None;
     }
@@ -39,23 +39,23 @@ async fn server() -> Option<(S3Server, TempDir)> {
     Some((S3Server::start(directory.path()).await, directory))
 }
 
-fn command(environment: &[(String, String)], line: &str) -> Command {
+pub fn command(environment: &[(String, String)], line: &str) -> Command {
     let mut command = Command::new(binary("datanode"));
     set_environment(command.as_std_mut(), environment);
     command.args(line.split(' ')).stdin(Stdio::null()).kill_on_drop(true);
     command
 }
 
-async fn datanode(environment: &[(String, String)], line: &str) -> Run {
+pub async fn datanode(environment: &[(String, String)], line: &str) -> Run {
     metactl::run(command(environment, line)).await
 }
 
-fn with(mut environment: Environment, name: &str, value: &str) -> Environment {
+pub fn with(mut environment: Environment, name: &str, value: &str) -> Environment {
     environment.push((name.to_owned(), value.to_owned()));
     environment
 }
 
-async fn operate(cluster: &Cluster, line: &str) {
+pub async fn operate(cluster: &Cluster, line: &str) {
     eventually(LIMIT, line, async || {
         Some(metactl::on(cluster, line).await).filter(|run| run.code != 0).map_or(Ok(()), |run| Err(run.said))
     })
@@ -154,6 +154,7 @@ async fn each_mistake_at_the_start_names_its_cause_and_no_secret() {
         ("--storage-endpoint http://127.0.0.1:1/?key=hunter2", "must not contain credentials"),
         ("--cache 256", "at least 1MiB"),
         ("--commit-interval 1h", "at most 500ms"),
+        ("--commit-budget 0", "from 1 to"),
     ];
     for (flags, expected) in usage {
         let said = refusal(&right, flags, 64).await;

@@ -5,11 +5,13 @@
 
 use std::fmt;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::future::select;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use metasrv_core::guard::{self, Rule};
@@ -17,16 +19,17 @@ use object_store::path::Path;
 use object_store::{
     CopyOptions, Error, GetOptions, GetRange, GetResult, GetResultPayload, ListResult, MultipartUpload,
     ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode, PutMultipartOptions, PutOptions, PutPayload,
-    PutResult, Result, UploadPart,
+    PutResult, Result, UpdateVersion, UploadPart,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::diagnosis::{self, permanent, transient};
+use crate::diagnosis::{self, SILENT, permanent, transient};
 use crate::health::{Access, Health};
+use crate::location::Location;
 use crate::mutex::lock;
 
-/// A small request that takes longer counts against the bucket's health.
+/// A small request that takes longer counts against the bucket's health. On S3, it is also sent a second time.
 const SLOW: Duration = Duration::from_secs(2);
 
 /// A small request is abandoned after this time.
@@ -45,6 +48,10 @@ const CREATE_ATTEMPTS: u32 = 5;
 const RESEND_ATTEMPTS: u32 = 3;
 const RESEND_PAUSE: Duration = Duration::from_millis(50);
 
+/// Attempts of a write that the server throttles. Some services take only one write a second for each object.
+const THROTTLED_ATTEMPTS: u32 = 5;
+const THROTTLED_PAUSE: Duration = Duration::from_millis(400);
+
 /// The outcome of the last log write through one handle.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(crate) enum LogWrite {
@@ -59,6 +66,12 @@ pub(crate) enum LogWrite {
 pub(crate) struct Bucket {
     store: Arc<dyn ObjectStore>,
     health: Arc<Health>,
+    /// Whether a request that has no answer is sent a second time.
+    resends: bool,
+    /// Whether the server needs the ETag of `If-Match` without quotes.
+    bare_etags: Arc<AtomicBool>,
+    /// The number of the last log object with writes that this handle has stored.
+    last_log: Arc<AtomicU64>,
     cancelled: watch::Sender<bool>,
     log_write: Arc<Mutex<LogWrite>>,
     /// The path of a database that is being built through this handle, and that no other process knows yet.
@@ -75,19 +88,101 @@ impl Drop for CancelOnDrop {
 }
 
 impl Bucket {
-    pub fn new(store: Arc<dyn ObjectStore>) -> Bucket {
-        Bucket {
-            store,
+    /// Builds the client. Sends no request.
+    pub fn open(location: &Location) -> Result<Bucket, crate::Error> {
+        Ok(Bucket {
+            store: location.store()?,
             health: Arc::default(),
+            resends: location.is_s3(),
+            bare_etags: Arc::default(),
+            last_log: Arc::default(),
             cancelled: watch::Sender::new(false),
             log_write: Arc::default(),
             private_path: Arc::default(),
-        }
+        })
     }
 
     /// Returns a handle that is cancelled independently of this one.
     pub fn scoped(&self) -> CancelOnDrop {
-        CancelOnDrop(Bucket { health: Arc::clone(&self.health), ..Bucket::new(Arc::clone(&self.store)) })
+        CancelOnDrop(Bucket {
+            last_log: Arc::default(),
+            cancelled: watch::Sender::new(false),
+            log_write: Arc::default(),
+            private_path: Arc::default(),
+            ..self.clone()
+        })
+    }
+
+    /// Sends all later ETags without quotes. Returns `false` if that was already the case.
+    pub fn switch_to_bare_etags(&self) -> bool {
+        !self.bare_etags.swap(true, Relaxed)
+    }
+
+    /// Returns the number of the last log object with writes that this handle has stored, or 0.
+    pub fn last_log(&self) -> u64 {
+        self.last_log.load(Relaxed)
+    }
+
+    /// Sends one put, without resending it or waiting after a throttled one.
+    pub async fn put_once(
+        &self,
+        path: &Path,
+        body: Bytes,
+        mode: PutMode,
+        limit: Duration,
+    ) -> Result<PutResult> {
+        let transfer = limit.saturating_sub(REQUEST_TIMEOUT).as_secs() * SLOWEST_BYTES_PER_SECOND;
+        self.call(Access::Write, transfer, self.store.put_opts(path, body.into(), self.adapt(mode.into())))
+            .await
+    }
+
+    fn adapt(&self, mut options: PutOptions) -> PutOptions {
+        if let PutMode::Update(UpdateVersion { e_tag: Some(tag), .. }) = &mut options.mode
+            && self.bare_etags.load(Relaxed)
+        {
+            *tag = tag.trim_matches('"').to_owned();
+        }
+        options
+    }
+
+    /// Sends a put, and waits while the server throttles it.
+    async fn put_patiently(
+        &self,
+        path: &Path,
+        payload: &PutPayload,
+        options: &PutOptions,
+    ) -> Result<PutResult> {
+        let (bytes, mut attempt) = (payload.content_length() as u64, 1);
+        loop {
+            let send = || self.store.put_opts(path, payload.clone(), options.clone());
+            match self.call(Access::Write, bytes, self.resend_if_silent(bytes, send)).await {
+                Err(error) if attempt < THROTTLED_ATTEMPTS && diagnosis::is_throttled(&error) => {
+                    sleep(THROTTLED_PAUSE.mul_f64(f64::from(attempt) + rand::random::<f64>())).await
+                }
+                result => return result,
+            }
+            attempt += 1;
+        }
+    }
+
+    /// Returns the first answer to a request or to its repetition. A conditional put can then fail because of its own first copy, as
+    /// after any lost answer.
+    async fn resend_if_silent<T, F: Future<Output = Result<T>>>(
+        &self,
+        bytes: u64,
+        send: impl Fn() -> F,
+    ) -> Result<T> {
+        let mut first = pin!(send());
+        if !self.resends {
+            return first.await;
+        }
+        if let Ok(result) =
+            timeout(SLOW + Duration::from_secs(bytes / SLOWEST_BYTES_PER_SECOND), &mut first).await
+        {
+            return result;
+        }
+        let (result, other) = select(first, Box::pin(send())).await.factor_first();
+        if result.as_ref().is_err_and(|error| !diagnosis::is_answer(error)) { other.await } else { result }
     }
 
     pub fn as_store(&self) -> Arc<dyn ObjectStore> {
@@ -181,15 +276,13 @@ impl Bucket {
         request: impl Future<Output = Result<T>>,
     ) -> Result<T> {
         let (began, transfer) = (Instant::now(), Duration::from_secs(bytes / SLOWEST_BYTES_PER_SECOND));
-        let silence = "the S3 server does not respond. Check --storage-endpoint and the network, and \
-             that the server is running";
         let limited = async {
             let mut request = pin!(request);
             if let Ok(result) = timeout(SLOW + transfer, &mut request).await {
                 return result;
             }
-            self.health.failed(access, silence.to_owned());
-            timeout(REQUEST_TIMEOUT - SLOW, request).await.unwrap_or_else(|_| Err(transient(silence)))
+            self.health.failed(access, SILENT.to_owned());
+            timeout(REQUEST_TIMEOUT - SLOW, request).await.unwrap_or_else(|_| Err(transient(SILENT)))
         };
         let result = tokio::select! {
             biased;
@@ -218,6 +311,11 @@ impl Bucket {
     }
 }
 
+/// Returns the number in the name of a log object or a manifest.
+pub(crate) fn number(path: &Path) -> Option<u64> {
+    path.filename()?.split('.').next()?.parse().ok()
+}
+
 fn is_log(path: &Path) -> bool {
     path.as_ref().contains("/wal/")
 }
@@ -225,14 +323,15 @@ fn is_log(path: &Path) -> bool {
 #[async_trait]
 impl ObjectStore for Bucket {
     async fn put_opts(&self, path: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
-        let bytes = payload.content_length() as u64;
+        let options = self.adapt(options);
         if is_log(path) {
             *lock(&self.log_write) = LogWrite::Sent;
         }
         for attempt in 1..=CREATE_ATTEMPTS {
-            let result = self
-                .call(Access::Write, bytes, self.store.put_opts(path, payload.clone(), options.clone()))
-                .await;
+            let result = self.put_patiently(path, &payload, &options).await;
+            if is_log(path) && result.is_ok() && payload.content_length() > 0 {
+                self.last_log.fetch_max(number(path).unwrap_or(0), Relaxed);
+            }
             let is_conflict =
                 options.mode == PutMode::Create && matches!(result, Err(Error::AlreadyExists { .. }));
             if !is_conflict || !guard::enabled(Rule::BucketVerifiesConflict) {
@@ -276,8 +375,8 @@ impl ObjectStore for Bucket {
             _ => 0,
         };
         // The body is read here, so that the time limit covers it.
-        let request = async {
-            let mut result = self.store.get_opts(path, options).await?;
+        let send = || async {
+            let mut result = self.store.get_opts(path, options.clone()).await?;
             if !is_head {
                 let (meta, range) = (result.meta.clone(), result.range.clone());
                 let (attributes, extensions) = (result.attributes.clone(), result.extensions.clone());
@@ -286,7 +385,9 @@ impl ObjectStore for Bucket {
             }
             Ok(result)
         };
-        self.call(Access::Read, bytes, request).await
+        // The size of a whole log object is only an upper bound, so it does not delay the repetition.
+        let expected = if options.range.is_some() { bytes } else { 0 };
+        self.call(Access::Read, bytes, self.resend_if_silent(expected, send)).await
     }
 
     fn delete_stream(&self, paths: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {

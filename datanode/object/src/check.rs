@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
 use chrono::{DateTime, TimeDelta, Utc};
 use futures_util::TryStreamExt as _;
 use futures_util::future::join_all;
@@ -10,18 +11,28 @@ use object_store::{
     Attribute, Attributes, ObjectStore as _, ObjectStoreExt as _, PutMode, PutOptions, PutResult,
     UpdateVersion,
 };
+use tokio::time::{Instant, sleep};
 
 use crate::bucket::Bucket;
+use crate::diagnosis;
 use crate::error::Error;
 use crate::location::Location;
 
 /// Clocks that differ by more than this delay the first write after a failover.
 const MAX_SKEW: TimeDelta = TimeDelta::seconds(2);
 
-/// Concurrent writers in one round of a race.
-const RACERS: usize = 8;
+/// Concurrent writers in each round of the races.
+const RACERS: [usize; 4] = [2, 8, 8, 8];
 
-const RACE_ROUNDS: usize = 4;
+/// No further round starts after this time. Some servers make the writers of one object wait for seconds.
+const RACES_TIME: Duration = Duration::from_secs(2);
+
+/// The time limit of one racer.
+const RACER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Attempts of a step that fails on a server that has answered before, and the shortest pause between them.
+const ATTEMPTS: u32 = 4;
+const RETRY_PAUSE: Duration = Duration::from_millis(1_100);
 
 /// The result of a check that the bucket has passed.
 #[derive(Clone, Default, Debug)]
@@ -40,7 +51,7 @@ pub struct CheckReport {
 /// # Errors
 /// The bucket cannot be used. The message names the cause.
 pub async fn check(location: &Location) -> Result<CheckReport, Error> {
-    let bucket = Bucket::new(location.store()?);
+    let bucket = Bucket::open(location)?;
     let mut report = check_sequentially(&bucket, location).await?;
     check_races(&bucket).await?;
     if accepts_update_of_missing_object(&bucket).await {
@@ -64,6 +75,40 @@ fn unsafe_server(finding: &str) -> Error {
     ))
 }
 
+/// Repeats a step while the server fails it for a reason that may pass.
+pub(crate) async fn retry<T, F>(bucket: &Bucket, step: impl Fn() -> F) -> Result<T, Error>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    retry_up_to(ATTEMPTS, bucket, step).await
+}
+
+pub(crate) async fn retry_up_to<T, F>(
+    attempts: u32,
+    bucket: &Bucket,
+    step: impl Fn() -> F,
+) -> Result<T, Error>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    let mut attempt = 1;
+    loop {
+        match step().await {
+            Err(Error::Unavailable(why)) if attempt < attempts && may_pass(bucket, &why, attempt) => {
+                tracing::debug!(why, "repeating a step that the bucket has failed");
+                sleep(RETRY_PAUSE.mul_f64(1.0 + rand::random::<f64>() / 2.0)).await;
+            }
+            result => return result,
+        }
+        attempt += 1;
+    }
+}
+
+/// A server that has never answered is probably misconfigured. But SeaweedFS holds all writes for its first 15 s.
+fn may_pass(bucket: &Bucket, why: &str, attempt: u32) -> bool {
+    !diagnosis::is_full(why) && (bucket.health().has_answered() || (attempt == 1 && why == diagnosis::SILENT))
+}
+
 /// Returns the result of a conditional put, or `None` if its condition failed.
 async fn put(
     bucket: &Bucket,
@@ -78,14 +123,42 @@ async fn put(
     }
 }
 
+/// Like [`put`], for a condition that holds. It can still fail if the put was resent after it had taken effect.
+async fn put_rightfully(
+    bucket: &Bucket,
+    path: &Path,
+    body: &str,
+    options: PutOptions,
+) -> Result<Option<UpdateVersion>, Error> {
+    match put(bucket, path, body.to_owned(), options).await? {
+        Some(result) => Ok(Some(result.into())),
+        None => Ok(read(bucket, path).await?.filter(|(found, _)| found == body).map(|(_, version)| version)),
+    }
+}
+
+async fn read(bucket: &Bucket, path: &Path) -> Result<Option<(Bytes, UpdateVersion)>, Error> {
+    let found = match bucket.get(path).await {
+        Err(object_store::Error::NotFound { .. }) => return Ok(None),
+        found => found?,
+    };
+    let version = UpdateVersion { e_tag: found.meta.e_tag.clone(), version: found.meta.version.clone() };
+    Ok(Some((found.bytes().await?, version)))
+}
+
 /// The check of every start.
 pub(crate) async fn check_sequentially(bucket: &Bucket, location: &Location) -> Result<CheckReport, Error> {
+    let mut report = retry(bucket, || check_once(bucket, location)).await?;
+    report.warnings.extend(location.plaintext_warning());
+    Ok(report)
+}
+
+async fn check_once(bucket: &Bucket, location: &Location) -> Result<CheckReport, Error> {
     let path = scratch();
     let before = DateTime::<Utc>::from(SystemTime::now());
-    let created = put(bucket, &path, "1".to_owned(), PutMode::Create.into()).await?;
+    let created = put_rightfully(bucket, &path, "1", PutMode::Create.into()).await?;
     let created = created
         .ok_or_else(|| unsafe_server("the server refused to create a new object with If-None-Match"))?;
-    let checked = check_object(bucket, &path, created.into(), !location.is_directory()).await;
+    let checked = check_object(bucket, &path, created, !location.is_directory()).await;
     let after = DateTime::<Utc>::from(SystemTime::now());
     let deleted = bucket.delete(&path).await;
     let stored_at = checked?;
@@ -119,8 +192,11 @@ async fn check_object(
     let name = Attribute::Metadata("check".into());
     let attributes = Attributes::from_iter([(name.clone(), "3")]);
     let options = PutOptions { mode: PutMode::Update(first.clone()), attributes, ..PutOptions::default() };
-    if put(bucket, path, "3".to_owned(), options).await?.is_none() {
-        return Err(unsafe_server("the server refused If-Match with the current ETag"));
+    while put_rightfully(bucket, path, "3", options.clone()).await?.is_none() {
+        // Ceph and its relatives compare the header with an ETag that has no quotes.
+        if !bucket.switch_to_bare_etags() {
+            return Err(unsafe_server("the server refused If-Match with the current ETag"));
+        }
     }
     if put(bucket, path, "4".to_owned(), PutMode::Update(first).into()).await?.is_some() {
         return Err(unsafe_server("the server ignored If-Match and accepted an outdated ETag"));
@@ -145,32 +221,51 @@ async fn check_object(
 
 /// The check at first use: of several concurrent conditional writes, exactly one may succeed.
 pub(crate) async fn check_races(bucket: &Bucket) -> Result<(), Error> {
-    for _ in 0..RACE_ROUNDS {
+    let began = Instant::now();
+    for racers in RACERS.into_iter().take_while(|_| began.elapsed() < RACES_TIME) {
         let path = scratch();
         let raced = async {
-            let created = race(bucket, &path, PutMode::Create, "If-None-Match").await?;
-            race(bucket, &path, PutMode::Update(created.into()), "If-Match").await
+            let created = retry(bucket, || race(bucket, &path, racers, PutMode::Create)).await?;
+            retry(bucket, || race(bucket, &path, racers, PutMode::Update(created.clone()))).await
         };
-        let (raced, deleted) = (raced.await, bucket.delete(&path).await);
+        let (raced, deleted) =
+            (raced.await, retry(bucket, || async { Ok(bucket.delete(&path).await?) }).await);
         raced?;
         deleted?;
     }
     Ok(())
 }
 
-async fn race(bucket: &Bucket, path: &Path, mode: PutMode, header: &str) -> Result<PutResult, Error> {
-    let racers = (0..RACERS).map(|racer| put(bucket, path, format!("{header} {racer}"), mode.clone().into()));
-    let results: Result<Vec<_>, Error> = join_all(racers).await.into_iter().collect();
-    let winners: Vec<PutResult> = results?.into_iter().flatten().collect();
-    match <[PutResult; 1]>::try_from(winners) {
-        Ok([winner]) => Ok(winner),
-        Err(winners) if winners.is_empty() => Err(Error::Unavailable(format!(
-            "the bucket refused all {RACERS} concurrent writes with {header}. Try again"
-        ))),
-        Err(winners) => Err(unsafe_server(&format!(
-            "{} of {RACERS} concurrent writes with {header} succeeded",
-            winners.len()
-        ))),
+/// Returns the version that the winner has written. A racer whose request fails may still have won, so the object decides.
+async fn race(bucket: &Bucket, path: &Path, racers: usize, mode: PutMode) -> Result<UpdateVersion, Error> {
+    let header = if mode == PutMode::Create { "If-None-Match" } else { "If-Match" };
+    let body = |racer| Bytes::from(format!("{header} {racer}"));
+    let results =
+        join_all((0..racers).map(|racer| bucket.put_once(path, body(racer), mode.clone(), RACER_TIMEOUT)))
+            .await;
+    let stored = read(bucket, path).await?.filter(|(found, _)| found.starts_with(header.as_bytes()));
+    let has_won = |racer: &usize| {
+        results[*racer].is_ok() || stored.as_ref().is_some_and(|(found, _)| *found == body(*racer))
+    };
+    match ((0..racers).filter(has_won).count(), stored) {
+        (1, Some((_, version))) => Ok(version),
+        (0, _) => {
+            let failure = results
+                .iter()
+                .filter_map(|result| result.as_ref().err())
+                .find(|it| !diagnosis::is_answer(it));
+            let cause =
+                failure.map_or_else(|| "the server refused them. Try again".to_owned(), diagnosis::message);
+            Err(Error::Unavailable(format!(
+                "none of {racers} concurrent writes with {header} succeeded: {cause}"
+            )))
+        }
+        (1, None) => {
+            Err(unsafe_server(&format!("a write with {header} succeeded, but a GET did not return it")))
+        }
+        (winners, _) => {
+            Err(unsafe_server(&format!("{winners} of {racers} concurrent writes with {header} succeeded")))
+        }
     }
 }
 

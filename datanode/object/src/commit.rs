@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use datanode::fencing::Point;
-use datanode::{Epoch, NotWritable, RegionId, WriteGuard};
+use datanode::{Epoch, NotWritable, RegionId, Served, WriteGuard};
 use slatedb::WriteBatch;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -20,6 +20,7 @@ use crate::error::Error;
 use crate::mutex::lock;
 use crate::node::Node;
 use crate::open::{self, Attempt};
+use crate::options::Options;
 use crate::queue::{Change, MAX_WRITE_BYTES, Queue, Write};
 use crate::region::{Claim, Region};
 use crate::{keys, records};
@@ -114,7 +115,7 @@ async fn run(node: Arc<Node>, region: Arc<Region>) {
                 queue.has_task = false;
                 return;
             }
-            next_start(&mut queue, node.options.commit_interval)
+            next_start(&node, &mut queue)
         };
         if let Some(start) = start {
             sleep_until(start).await;
@@ -139,14 +140,24 @@ async fn run(node: Arc<Node>, region: Arc<Region>) {
 }
 
 /// Returns when the next commit may start, unless it may start now.
-fn next_start(queue: &mut Queue, interval: Duration) -> Option<Instant> {
+fn next_start(node: &Node, queue: &mut Queue) -> Option<Instant> {
     if queue.bytes >= MAX_WRITE_BYTES {
         return None;
     }
-    let now = Instant::now();
-    let due = queue.due.map_or(now, |due| due.max(now));
-    queue.due = Some(due + interval);
-    due.checked_sub(interval * (BURST - 1)).filter(|start| *start > now)
+    let (now, Options { commit_interval, commit_budget, .. }) = (Instant::now(), &node.options);
+    let own = reserve(&mut queue.due, now, *commit_interval, BURST);
+    let shared = commit_budget
+        .map(|budget| reserve(&mut lock(&node.commit_due), now, Duration::from_secs(1) / budget, budget));
+    Some(own.max(shared.unwrap_or(now))).filter(|start| *start > now)
+}
+
+/// Returns the start of a commit that keeps the average `interval`, and advances `due`. A commit that would have to wait for longer
+/// than a migration allows exceeds the average instead.
+fn reserve(due: &mut Option<Instant>, now: Instant, interval: Duration, burst: u32) -> Instant {
+    let tolerance = interval * (burst - 1);
+    let own = due.unwrap_or(now).clamp(now, now + tolerance + Options::MAX_COMMIT_INTERVAL);
+    *due = Some(own + interval);
+    now + own.saturating_duration_since(now + tolerance)
 }
 
 /// Flushes the largest memtable when memory gets short. Returns `false` while the memtables are at their limit.
@@ -200,14 +211,21 @@ async fn commit(node: &Arc<Node>, region: &Arc<Region>) -> u64 {
     let bytes = accepted.iter().map(|write| write.room.num_permits() as u64).sum();
     let deletes =
         accepted.iter().flat_map(|write| &write.changes).filter(|change| change.value.is_none()).count();
-    watch_record(node, region);
+    if engine.is_confirmed.load(Relaxed) {
+        watch_record(node, region, epoch);
+    }
     node.options.pauses.reach(Point::BeforeLand).await;
     let began = Instant::now();
-    let result = send(node, region, &engine, batch).await;
+    let (sent, confirmed) = tokio::join!(send(node, region, &engine, batch), confirm(node, region, &engine));
+    let result = sent.and(confirmed);
     if result.is_ok() {
         node.bucket().health().committed(began);
         engine.note_write(bytes, deletes as u64);
-        region.state().has_served = true;
+        {
+            let mut state = region.state();
+            state.has_served = true;
+            state.served = state.served.max(Some(Served::new(epoch, engine.bucket().last_log())));
+        }
         node.options.pauses.reach(Point::BeforeConfirm).await;
     }
     for write in accepted {
@@ -296,8 +314,27 @@ async fn send(node: &Node, region: &Region, engine: &Engine, batch: WriteBatch) 
     Err(region.fenced())
 }
 
-/// Reads the record beside a commit. No write waits for the result.
-fn watch_record(node: &Arc<Node>, region: &Arc<Region>) {
+/// Step 5 of the open protocol, which runs beside the first commit.
+async fn confirm(node: &Node, region: &Region, engine: &Engine) -> Result<(), Error> {
+    if engine.is_confirmed.load(Relaxed) {
+        return Ok(());
+    }
+    let stored =
+        records::load(node.bucket(), region.id).await.map_err(|error| Error::Unknown(error.to_string()))?;
+    region.observe(&stored.record);
+    if !stored.record.databases().any(|path| *path == engine.path) {
+        engine.bucket().cancel();
+        return Err(Error::Unknown(format!(
+            "another process has replaced the database of region {}",
+            region.id
+        )));
+    }
+    engine.is_confirmed.store(true, Relaxed);
+    Ok(())
+}
+
+/// Reads the record beside a commit under `epoch`. No write waits for the result.
+fn watch_record(node: &Arc<Node>, region: &Arc<Region>, epoch: Epoch) {
     let mut queue = lock(&region.queue);
     if queue.watch.is_some_and(|(began, is_running)| is_running || began.elapsed() < WATCH_INTERVAL) {
         return;
@@ -307,8 +344,10 @@ fn watch_record(node: &Arc<Node>, region: &Arc<Region>) {
     let (node, region) = (Arc::clone(node), Arc::clone(region));
     tokio::spawn(async move {
         match records::load(node.bucket(), region.id).await {
-            // The record was deleted, so no successor would find these writes.
-            Ok(stored) if stored.version.is_none() => region.claim().iter().for_each(|claim| claim.cancel()),
+            // The record was deleted, or replaced by an older one, so no successor would find these writes.
+            Ok(stored) if stored.record.epoch < epoch.0 => {
+                region.claim().iter().for_each(|claim| claim.cancel())
+            }
             Ok(stored) => region.observe(&stored.record),
             Err(_) => {}
         }

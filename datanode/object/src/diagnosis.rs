@@ -4,8 +4,16 @@
 //! the status and the error code are taken from it.
 
 use std::error::Error as StdError;
+use std::io::ErrorKind;
 
 use object_store::Error;
+
+const FULL: &str =
+    "the bucket is full. Add space, or free some with `datanode storage sweep --keep 0s --yes`";
+
+pub(crate) const SILENT: &str = "the S3 server does not respond. Check --storage-endpoint and the network, and that the server is running";
+
+const THROTTLED: &str = "the S3 server is overloaded, or limits the rate of requests";
 
 /// A message that is safe to show and to log.
 #[derive(Debug, thiserror::Error)]
@@ -33,6 +41,22 @@ pub(crate) fn is_answer(error: &Error) -> bool {
     )
 }
 
+/// Returns whether a message says that the bucket is full.
+pub(crate) fn is_full(message: &str) -> bool {
+    message.contains(FULL)
+}
+
+/// Returns whether the server has refused the request because of its rate.
+pub(crate) fn is_throttled(error: &Error) -> bool {
+    message(error).starts_with(THROTTLED)
+}
+
+/// Returns the error of a full bucket.
+#[cfg(any(test, feature = "testing"))]
+pub(crate) fn full() -> Error {
+    transient(FULL)
+}
+
 /// Replaces the error's source with a diagnosis. A missing bucket becomes a failure, so that it is not taken for a missing object.
 pub(crate) fn redact(error: Error) -> Error {
     let message = message(&error);
@@ -56,11 +80,22 @@ pub(crate) fn message(error: &Error) -> String {
         return message.clone();
     }
     let text = error.to_string();
+    let status =
+        text.split_once("status code: ").map(|(_, rest)| rest.chars().take_while(char::is_ascii_digit));
+    let status: Option<String> = status.map(Iterator::collect);
+    let is_disk_full =
+        |error: &std::io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
+    if status.as_deref() == Some("507") || chain().filter_map(|error| error.downcast_ref()).any(is_disk_full)
+    {
+        return FULL.to_owned();
+    }
+    if status.as_deref() == Some("429") {
+        return format!("{THROTTLED} (HTTP status 429)");
+    }
     if let Some(code) = code(&text) {
         return format!("{} (S3 error {code})", explain(code));
     }
-    if let Some((_, rest)) = text.split_once("status code: ") {
-        let status: String = rest.chars().take_while(char::is_ascii_digit).collect();
+    if let Some(status) = status {
         return match status.as_str() {
             "401" | "403" => format!("{} (HTTP status {status})", explain("AccessDenied")),
             "500" | "502" | "503" | "504" => {
@@ -79,6 +114,8 @@ pub(crate) fn message(error: &Error) -> String {
     } else if text.contains("ETag") && text.contains("missing") {
         "the server's response has no ETag. Check that --storage-endpoint is the S3 API of the server"
             .to_owned()
+    } else if cause.contains("UnknownIssuer") {
+        "the S3 server's certificate is from an unknown CA. Set AWS_CA_BUNDLE to a file with that CA's certificate".to_owned()
     } else if chain().any(|error| error.is::<object_store::client::HttpError>()) {
         format!(
             "the S3 server cannot be reached: {cause}. Check the scheme and port of --storage-endpoint, \
@@ -117,9 +154,10 @@ fn explain(code: &str) -> &'static str {
         "NotImplemented" => {
             "the S3 server does not implement the request. It must support conditional writes with If-None-Match and If-Match"
         }
-        "SlowDown" | "ServiceUnavailable" | "InternalError" => "the S3 server is failing or overloaded",
-        "XMinioStorageFull" | "QuotaExceeded" | "XMinioAdminBucketQuotaExceeded" => {
-            "the bucket is full. Add space, or free some with `datanode storage sweep`"
+        "SlowDown" | "TooManyRequests" => THROTTLED,
+        "ServiceUnavailable" | "InternalError" => "the S3 server is failing or overloaded",
+        "XMinioStorageFull" | "QuotaExceeded" | "XMinioAdminBucketQuotaExceeded" | "InsufficientStorage" => {
+            FULL
         }
         "NoSuchKey" => "the object does not exist",
         "PreconditionFailed" | "ConditionalRequestConflict" => "another process has changed the object",

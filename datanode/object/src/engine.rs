@@ -1,6 +1,6 @@
 //! One open SlateDB database, with the settings that this storage relies on.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
@@ -19,8 +19,10 @@ use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-use crate::bucket::{Bucket, CancelOnDrop};
+use crate::bucket::{Bucket, CancelOnDrop, number};
+use crate::clock::DatabaseClock;
 use crate::error::Error;
+use crate::keys;
 use crate::mutex::lock;
 use crate::options::Options;
 use crate::records::MAX_CONFLICTS;
@@ -58,12 +60,30 @@ pub(crate) struct Engine {
     region: RegionId,
     scope: CancelOnDrop,
     status: watch::Receiver<DbStatus>,
+    /// Whether the region's record has named this database after the database was opened.
+    pub is_confirmed: AtomicBool,
     /// The sequence number of the last write that was in the database when it was opened.
     replayed_seq: u64,
     activity: Mutex<Activity>,
     all_unflushed: Arc<AtomicU64>,
     is_flushing: AtomicBool,
     runtime: Handle,
+}
+
+/// The newest manifest of a database, and the log objects that follow it.
+pub(crate) struct Tail {
+    pub manifest: VersionedManifest,
+    /// In ascending order, and without a gap.
+    pub logs: Vec<ObjectMeta>,
+}
+
+/// What an opener reads from a database before it claims the region.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Head {
+    /// The engine's own writer epoch.
+    pub writer_epoch: u64,
+    /// No log object with writes has a higher number.
+    pub last_log: u64,
 }
 
 /// The writes through one engine.
@@ -132,19 +152,28 @@ impl Engines {
         self.admin(path).read_manifest(None).await.map_err(|error| Error::from_engine(region, &error))
     }
 
-    /// Returns the engine's own writer epoch. Fails if the database is gone, or its log has a gap.
+    /// Reads the head of a database. Fails as [`Engines::tail`] does.
+    pub async fn head(&self, region: RegionId, path: &str) -> Result<Head, Error> {
+        let Tail { manifest, logs } = self.tail(region, path).await?;
+        // The empty objects are fences.
+        let written = logs.iter().rfind(|log| log.size > 0).and_then(|log| number(&log.location));
+        Ok(Head {
+            writer_epoch: manifest.writer_epoch(),
+            last_log: written.unwrap_or(manifest.replay_after_wal_id()),
+        })
+    }
+
+    /// Reads the end of a database. Fails if the database is gone, or its log has a gap.
     ///
     /// The engine would put its fence into a gap, and silently drop the writes behind it.
-    pub async fn writer_epoch(&self, region: RegionId, path: &str) -> Result<u64, Error> {
+    pub async fn tail(&self, region: RegionId, path: &str) -> Result<Tail, Error> {
         let missing = |why: String| Error::Missing { region, why };
         let mut listed = None;
         // The database's owner may delete old objects meanwhile, so a finding counts only if the manifest has stayed the same.
         for _ in 0..MAX_CONFLICTS {
-            let newest = self
-                .list_numbers(path, "manifest", 0)
-                .await?
-                .pop()
-                .ok_or_else(|| missing(format!("{path} has no manifest")))?;
+            let manifests = self.list_numbered(path, "manifest", 0).await?;
+            let newest =
+                *manifests.keys().next_back().ok_or_else(|| missing(format!("{path} has no manifest")))?;
             let manifest = self
                 .admin(path)
                 .read_manifest(Some(newest))
@@ -152,27 +181,35 @@ impl Engines {
                 .map_err(|error| Error::from_engine(region, &error))?;
             let Some(manifest) = manifest else { continue };
             let flushed = manifest.replay_after_wal_id();
-            let logs = self.list_numbers(path, "wal", flushed).await?;
-            let Some((gap, _)) = (flushed + 1..).zip(logs).find(|(expected, found)| expected != found) else {
-                return Ok(manifest.writer_epoch());
+            let logs = self.list_numbered(path, "wal", flushed).await?;
+            let Some((gap, _)) =
+                (flushed + 1..).zip(logs.keys()).find(|(expected, found)| expected != *found)
+            else {
+                return Ok(Tail { manifest, logs: logs.into_values().collect() });
             };
             if listed.replace((newest, gap)) == Some((newest, gap)) {
-                return Err(missing(format!("{path}/wal/{gap:020}.sst is missing")));
+                let all = logs.keys().next_back().map_or(0, |last| last - flushed);
+                return Err(missing(format!(
+                    "{path}/wal/{gap:020}.sst is missing. The log lacks {} of its {all} objects, and only their writes are lost",
+                    all - logs.len() as u64
+                )));
             }
         }
         Err(Error::Unavailable(format!("another process keeps changing {path}")))
     }
 
-    /// Returns the numbers above `after` of the objects in one folder of a database, in ascending order.
-    async fn list_numbers(&self, path: &str, folder: &str, after: u64) -> Result<Vec<u64>, Error> {
+    /// Returns the objects in one folder of a database whose numbers are above `after`.
+    pub async fn list_numbered(
+        &self,
+        path: &str,
+        folder: &str,
+        after: u64,
+    ) -> Result<BTreeMap<u64, ObjectMeta>, Error> {
         let (prefix, offset) =
             (format!("{path}/{folder}").into(), format!("{path}/{folder}/{after:020}").into());
         let objects: Vec<_> = self.bucket.list_with_offset(Some(&prefix), &offset).try_collect().await?;
-        let number = |object: &ObjectMeta| object.location.filename()?.split('.').next()?.parse().ok();
-        let mut numbers: Vec<u64> =
-            objects.iter().filter_map(number).filter(|number| *number > after).collect();
-        numbers.sort_unstable();
-        Ok(numbers)
+        let numbered = objects.into_iter().filter_map(|object| Some((number(&object.location)?, object)));
+        Ok(numbered.filter(|(number, _)| *number > after).collect())
     }
 
     /// Opens a database that no other process knows yet, and creates it if necessary.
@@ -192,10 +229,11 @@ impl Engines {
     ) -> Result<Option<Arc<Engine>>, Error> {
         let scope = self.bucket.scoped();
         scope.0.set_private_path(expected.is_none().then_some(path));
+        let clock = Arc::new(DatabaseClock::new(Arc::clone(&self.clock)));
         let mut builder = Db::builder(path.to_owned(), scope.0.as_store())
             .with_settings(self.settings.clone())
             .with_db_cache(Arc::clone(&self.cache), 0)
-            .with_system_clock(Arc::clone(&self.clock))
+            .with_system_clock(clock.clone())
             .with_sst_block_size(BLOCK_SIZE)
             .with_seed(rand::random());
         if let Some(expected) = expected.filter(|_| guard::enabled(Rule::BucketOpenExpectsEpoch)) {
@@ -225,7 +263,8 @@ impl Engines {
             last_write: Instant::now(),
             last_large_flush: None,
         };
-        Ok(Some(Arc::new(Engine {
+        let engine = Arc::new(Engine {
+            is_confirmed: AtomicBool::new(expected.is_none()),
             status: db.subscribe(),
             replayed_seq: db.status().durable_seq,
             db,
@@ -237,13 +276,28 @@ impl Engines {
             all_unflushed: Arc::clone(&self.unflushed),
             is_flushing: AtomicBool::new(false),
             runtime: Handle::current(),
-        })))
+        });
+        clock.raise_to(engine.last_tick().await.map_err(|error| Error::from_engine(region, &error))?);
+        Ok(Some(engine))
     }
 }
 
 impl Engine {
     pub fn bucket(&self) -> &Bucket {
         &self.scope.0
+    }
+
+    /// Returns the time of the last write before the open. A write that was replayed is in memory, so this sends no request.
+    async fn last_tick(&self) -> Result<i64, slatedb::Error> {
+        if self.has_replayed() {
+            let mut rows = self.db.scan_prefix_by_recency([keys::PREFIX]).await?;
+            while let Some(row) = rows.next_entry().await? {
+                if row.seq >= self.replayed_seq {
+                    return Ok(row.create_ts.unwrap_or(0));
+                }
+            }
+        }
+        Ok(self.with_manifest(VersionedManifest::last_l0_clock_tick))
     }
 
     pub fn is_open(&self) -> bool {

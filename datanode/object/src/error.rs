@@ -56,6 +56,9 @@ pub enum Error {
         /// The missing or damaged object.
         why: String,
     },
+    /// The bucket lacks a state that a region has served, so it was replaced by an older copy.
+    #[error("{0}")]
+    Behind(String),
     /// The settings, the bucket or the request cannot work. A retry does not help.
     #[error("{0}")]
     Invalid(String),
@@ -81,6 +84,7 @@ impl From<Error> for RegionError {
     fn from(error: Error) -> RegionError {
         match error {
             Error::Fenced { stored, .. } => RegionError::fenced(stored),
+            Error::Behind(finding) => RegionError::behind(finding),
             error => RegionError::new(error.to_string()),
         }
     }
@@ -97,7 +101,7 @@ impl From<Error> for Status {
             Error::TooLarge { .. } | Error::Overloaded => Status::resource_exhausted(text),
             Error::Unavailable(_) => Status::unavailable(text),
             Error::Unknown(_) => Status::unknown(text),
-            Error::Missing { .. } | Error::Invalid(_) => Status::internal(text),
+            Error::Missing { .. } | Error::Behind(_) | Error::Invalid(_) => Status::internal(text),
         }
     }
 }

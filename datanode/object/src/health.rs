@@ -65,6 +65,17 @@ impl Health {
         lock(&self.0).failures.iter().flatten().next().map(|(_, message)| message.clone())
     }
 
+    /// Returns the message of the last write, if the bucket has refused it for lack of space.
+    pub fn full(&self) -> Option<String> {
+        let failure = lock(&self.0).failures[Access::Write as usize].clone();
+        failure.map(|(_, message)| message).filter(|message| crate::diagnosis::is_full(message))
+    }
+
+    /// Returns whether the bucket has ever answered a request.
+    pub fn has_answered(&self) -> bool {
+        lock(&self.0).last_success.is_some()
+    }
+
     /// Describes the current outage, if there is one.
     pub fn outage(&self) -> Option<String> {
         let state = lock(&self.0);

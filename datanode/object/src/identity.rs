@@ -1,4 +1,7 @@
 //! The object `storage`: the storage's id, its installation, and the versions of its formats.
+//!
+//! That object is copied with the rest. `homes/ID` names the place in which the id was first used, so a copy in another place is
+//! recognized, and gets an id of its own.
 
 use bytes::Bytes;
 use object_store::path::Path;
@@ -8,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::bucket::Bucket;
 use crate::error::Error;
+use crate::location::Location;
 
 /// The version of the bucket layout.
 pub(crate) const LAYOUT: u32 = 1;
@@ -15,7 +19,11 @@ pub(crate) const LAYOUT: u32 = 1;
 /// The SlateDB release whose format the databases have.
 const ENGINE: &str = "slatedb 0.18";
 
-const PATH: &str = "storage";
+pub(crate) const PATH: &str = "storage";
+
+const DAMAGED: &str = "is damaged, or was not written by a datanode";
+
+pub(crate) const HOMES: &str = "homes";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Identity {
@@ -24,6 +32,53 @@ pub(crate) struct Identity {
     pub id: String,
     /// The installation of metasrv that owns the regions, in hexadecimal. Set by the first open.
     pub installation: Option<String>,
+}
+
+/// The content of the object `storage` in a prefix that no datanode may use. It has no `layout`, so all versions refuse it.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Marker {
+    /// The prefix holds backups of the storage with this id.
+    BackupsOf(String),
+    /// The backup with this name is being restored here.
+    Restoring(String),
+}
+
+#[derive(Serialize, Deserialize)]
+struct Home {
+    layout: u32,
+    places: Vec<String>,
+}
+
+/// Returns the id of the storage at `location` if it is a copy. Otherwise, `may_create` records that place as the storage's home.
+pub(crate) async fn id_of_copy(
+    bucket: &Bucket,
+    location: &Location,
+    id: &str,
+    may_create: bool,
+) -> Result<Option<String>, Error> {
+    let (places, path) = (location.places(), Path::from(format!("{HOMES}/{id}")));
+    let Some(place) = places.last() else { return Ok(None) };
+    let found = match bucket.get(&path).await {
+        Err(object_store::Error::NotFound { .. }) if !may_create => return Ok(None),
+        Err(object_store::Error::NotFound { .. }) => {
+            let home = serialize(&Home { layout: LAYOUT, places: places.clone() })?;
+            let Err(error) = bucket.put_unique(&path, home, PutMode::Create.into()).await else {
+                return Ok(None);
+            };
+            bucket.get(&path).await.map_err(|_| error)?
+        }
+        found => found?,
+    };
+    let home: Home = parse(&path, &found.bytes().await?)?;
+    let derived =
+        || [0, 1].map(|half| format!("{:016x}", fingerprint(&format!("{half} {id} {place}")))).concat();
+    Ok((!home.places.iter().any(|it| places.contains(it))).then(derived))
+}
+
+/// A hash that is the same in all versions of the program.
+pub(crate) fn fingerprint(text: &str) -> u64 {
+    metasrv_proto::key::place(text.as_bytes(), true).iter().fold(0, |sum, byte| (sum << 8) | u64::from(*byte))
 }
 
 /// Parses one of our JSON objects, and refuses other layouts.
@@ -35,7 +90,7 @@ pub(crate) fn parse<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T,
     let damaged = |error: serde_json::Error| {
         let (line, column) = (error.line(), error.column());
         Error::Invalid(format!(
-            "the object {path} is damaged, or was not written by a datanode (line {line}, column {column}). Restore it from a backup, or \
+            "the object {path} {DAMAGED} (line {line}, column {column}). Restore it from a backup, or \
              use another prefix"
         ))
     };
@@ -48,6 +103,11 @@ pub(crate) fn parse<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T,
     serde_json::from_slice(bytes).map_err(damaged)
 }
 
+/// Returns whether [`parse`] has failed because of damage, and not because of a newer layout.
+pub(crate) fn is_damaged(message: &str) -> bool {
+    message.contains(DAMAGED)
+}
+
 pub(crate) fn serialize(value: &impl Serialize) -> Result<Bytes, Error> {
     serde_json::to_vec(value).map(Bytes::from).map_err(|error| Error::Invalid(error.to_string()))
 }
@@ -58,7 +118,21 @@ pub(crate) async fn load(bucket: &Bucket) -> Result<Option<(Identity, UpdateVers
         found => found?,
     };
     let version = UpdateVersion { e_tag: found.meta.e_tag.clone(), version: found.meta.version.clone() };
-    let identity: Identity = parse(&PATH.into(), &found.bytes().await?)?;
+    let bytes = found.bytes().await?;
+    if let Ok(marker) = serde_json::from_slice(&bytes) {
+        return Err(Error::Invalid(match marker {
+            Marker::BackupsOf(_) => {
+                "this prefix holds backups. Copy one to another prefix with `datanode storage restore`"
+                    .to_owned()
+            }
+            Marker::Restoring(name) => {
+                format!(
+                    "the restore of backup {name} to this prefix has not finished. Run `datanode storage restore` again"
+                )
+            }
+        }));
+    }
+    let identity: Identity = parse(&PATH.into(), &bytes)?;
     if identity.engine != ENGINE {
         return Err(Error::Invalid(format!(
             "the databases in this bucket use the format of {}, but this datanode uses {ENGINE}. Run a \
@@ -67,6 +141,10 @@ pub(crate) async fn load(bucket: &Bucket) -> Result<Option<(Identity, UpdateVers
         )));
     }
     Ok(Some((identity, version)))
+}
+
+pub(crate) fn unused_prefix() -> Error {
+    Error::Invalid("no datanode has used this prefix. Check its spelling".to_owned())
 }
 
 /// Gives a new storage its id. If several datanodes race, all return the winner's.
@@ -115,7 +193,7 @@ impl Identity {
             Some(found) if *found != format!("{installation:016x}") => Err(Error::Invalid(format!(
                 "this bucket prefix holds the regions of installation {found}, but metasrv is installation \
                  {installation:016x}. Give each installation its own prefix. If metasrv has lost its \
-                 store, restore a snapshot: metactl snapshot restore FILE"
+                 store, run `metactl recover`, or restore a snapshot: metactl snapshot restore FILE"
             ))),
             Some(_) | None => Ok(()),
         }

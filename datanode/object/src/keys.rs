@@ -10,7 +10,7 @@ use datanode::KeyRange;
 use metasrv_core::keyspace::HASH_BYTES;
 use serde::{Deserialize, Serialize};
 
-const PREFIX: u8 = 1;
+pub(crate) const PREFIX: u8 = 1;
 
 /// Sorts after every stored key.
 const END: [u8; 1] = [PREFIX + 1];

@@ -32,12 +32,15 @@
 //! # }
 //! ```
 
+mod backup;
 mod bucket;
+mod catalog;
 mod check;
 mod clock;
 mod clone;
 mod commit;
 mod compaction;
+mod credentials;
 mod diagnosis;
 mod engine;
 mod error;
@@ -46,6 +49,7 @@ mod follower;
 mod health;
 mod identity;
 mod keys;
+mod listing;
 mod location;
 mod maintenance;
 mod mutex;
@@ -57,7 +61,9 @@ mod read;
 mod record;
 mod records;
 mod region;
+mod salvage;
 mod schedule;
+mod served;
 mod server;
 mod sizes;
 mod storage_check;
@@ -65,10 +71,12 @@ mod sweep;
 mod take_over;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+mod usage;
 
 #[cfg(test)]
 mod tests;
 
+pub use backup::{BackupOptions, BackupProgress, BackupReport, backup, restore, verify_backup};
 pub use bytes::Bytes;
 pub use check::{CheckReport, check};
 pub use error::Error;

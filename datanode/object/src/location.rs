@@ -1,21 +1,27 @@
 //! Where the bucket is, and how to build its client.
 
-use std::collections::BTreeMap;
 use std::fmt;
+use std::net::IpAddr;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, S3ConditionalPut};
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ClientConfigKey, ObjectStore, RetryConfig};
+use object_store::{Certificate, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig};
 
+use crate::credentials::{self, Variables};
 use crate::error::Error;
 use crate::file_store::FileStore;
 
 const FORMS: &str = "must be s3://BUCKET/PREFIX or file:///DIR";
+
+/// The variables that can give the endpoint and the region. The first one that is set applies.
+const ENDPOINT_VARIABLES: [&str; 3] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
+const REGION_VARIABLES: [&str; 2] = ["AWS_REGION", "AWS_DEFAULT_REGION"];
 
 /// A bucket and a prefix, parsed from `s3://BUCKET/PREFIX` or `file:///DIR`.
 ///
@@ -135,6 +141,53 @@ impl Location {
         matches!(self.kind, Kind::Directory(_))
     }
 
+    pub(crate) fn is_s3(&self) -> bool {
+        matches!(self.kind, Kind::S3 { .. })
+    }
+
+    /// Returns whether this is a directory that does not exist. Building its client would create it.
+    pub(crate) fn is_missing_directory(&self) -> bool {
+        matches!(&self.kind, Kind::Directory(directory) if !directory.exists())
+    }
+
+    /// Returns the names of this place that do not depend on the machine. The last one is the most stable.
+    ///
+    /// The endpoint is left out, because machines reach one server under several names.
+    pub(crate) fn places(&self) -> Vec<String> {
+        match &self.kind {
+            Kind::S3 { bucket, prefix } => vec![format!("s3://{bucket}/{prefix}")],
+            Kind::Directory(directory) => {
+                let path = directory.canonicalize().map(|path| format!("file://{}", path.display()));
+                let inode = directory.metadata().map(|found| {
+                    let born = found.created().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+                    format!("inode {} of {}", found.ino(), born.unwrap_or_default().as_nanos())
+                });
+                path.into_iter().chain(inode).collect()
+            }
+            Kind::Custom(_) => Vec::new(),
+        }
+    }
+
+    /// Names the source of the S3 client's credentials.
+    pub(crate) fn credential_source(&self) -> Option<&'static str> {
+        credentials::source(&self.aws_variables(), false).ok().filter(|_| self.is_s3())
+    }
+
+    /// Returns a warning if requests leave this machine unencrypted.
+    pub(crate) fn plaintext_warning(&self) -> Option<String> {
+        let endpoint = self.effective_endpoint(&self.aws_variables()).ok()?.filter(|_| self.is_s3())?;
+        let url = reqwest::Url::parse(&endpoint).ok().filter(|url| url.scheme() == "http")?;
+        let host = url.host_str()?.trim_matches(['[', ']']);
+        let is_local = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        (!is_local).then(|| {
+            format!("the endpoint {endpoint} is plain HTTP, so the network can read and change the data. Use https://")
+        })
+    }
+
+    fn effective_endpoint(&self, variables: &Variables) -> Result<Option<String>, Error> {
+        flag_or_variable(&self.endpoint, variables, &ENDPOINT_VARIABLES, parse_endpoint)
+    }
+
     /// Builds the client. Sends no request.
     ///
     /// # Errors
@@ -162,24 +215,21 @@ impl Location {
 
     fn s3_builder(&self) -> Result<AmazonS3Builder, Error> {
         let mut variables = self.aws_variables();
-        let mut take = |names: &[&str]| {
-            let values: Vec<_> = names.iter().filter_map(|name| variables.remove_entry(*name)).collect();
-            values.into_iter().next()
-        };
-        let parsed = |variable: Option<(String, String)>, parse: fn(&str) -> Result<String, Error>| {
-            variable
-                .map(|(name, value)| parse(&value).map_err(|error| Error::Invalid(format!("{name} {error}"))))
-                .transpose()
-        };
-        let (endpoint, region) = (
-            take(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"]),
-            take(&["AWS_REGION", "AWS_DEFAULT_REGION"]),
-        );
-        let endpoint =
-            if self.endpoint.is_some() { self.endpoint.clone() } else { parsed(endpoint, parse_endpoint)? };
-        let region = if self.region.is_some() { self.region.clone() } else { parsed(region, parse_region)? };
-        check_keys(&variables, endpoint.is_some())?;
-        let mut builder = AmazonS3Builder::new();
+        let endpoint = self.effective_endpoint(&variables)?;
+        let region = flag_or_variable(&self.region, &variables, &REGION_VARIABLES, parse_region)?;
+        variables
+            .retain(|name, _| !ENDPOINT_VARIABLES.iter().chain(&REGION_VARIABLES).any(|known| known == name));
+        credentials::source(&variables, endpoint.is_some())?;
+        if let (Kind::S3 { bucket, .. }, Some(endpoint)) = (&self.kind, &endpoint)
+            && let Some(server) =
+                endpoint.strip_suffix(&format!("/{bucket}")).filter(|rest| !rest.ends_with('/'))
+            && !variables.contains_key("AWS_VIRTUAL_HOSTED_STYLE_REQUEST")
+        {
+            return invalid(format!(
+                "the endpoint ends with the bucket's name, which requests add again. Use {server}"
+            ));
+        }
+        let mut builder = AmazonS3Builder::new().with_client_options(client_options(&variables)?);
         for (name, value) in variables {
             if let Ok(key) = name.to_ascii_lowercase().parse() {
                 builder = builder.with_config(key, value);
@@ -205,7 +255,7 @@ impl Location {
     }
 
     /// Returns the `AWS_` variables without the quotes and line ends that environment files leave.
-    fn aws_variables(&self) -> BTreeMap<String, String> {
+    fn aws_variables(&self) -> Variables {
         let environment = || {
             std::env::vars_os()
                 .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
@@ -223,22 +273,30 @@ impl Location {
     }
 }
 
-fn check_keys(variables: &BTreeMap<String, String>, has_endpoint: bool) -> Result<(), Error> {
-    let has = |name: &str| variables.contains_key(name);
-    // These two go into HTTP headers, and the S3 client panics on characters that a header cannot have.
-    for name in ["AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN", "AWS_TOKEN"] {
-        if variables.get(name).is_some_and(|value| !value.bytes().all(|byte| byte.is_ascii_graphic())) {
-            return invalid(format!("{name} contains a space, a line break or a character outside ASCII"));
+fn flag_or_variable(
+    flag: &Option<String>,
+    variables: &Variables,
+    names: &[&str],
+    parse: fn(&str) -> Result<String, Error>,
+) -> Result<Option<String>, Error> {
+    match names.iter().find_map(|name| variables.get_key_value(*name)).filter(|_| flag.is_none()) {
+        Some((name, value)) => {
+            parse(value).map(Some).map_err(|error| Error::Invalid(format!("{name} {error}")))
         }
+        None => Ok(flag.clone()),
     }
-    match (has("AWS_ACCESS_KEY_ID"), has("AWS_SECRET_ACCESS_KEY")) {
-        (true, false) => invalid("AWS_ACCESS_KEY_ID is set, but AWS_SECRET_ACCESS_KEY is not"),
-        (false, true) => invalid("AWS_SECRET_ACCESS_KEY is set, but AWS_ACCESS_KEY_ID is not"),
-        // The client would otherwise query the instance metadata service, and send the machine's credentials to the endpoint.
-        (false, false) if has_endpoint && !(has("AWS_WEB_IDENTITY_TOKEN_FILE") && has("AWS_ROLE_ARN")) => {
-            invalid("an endpoint is set, but no credentials. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
+}
+
+/// Adds the certificates of `AWS_CA_BUNDLE` to those of the system.
+fn client_options(variables: &Variables) -> Result<ClientOptions, Error> {
+    let Some(file) = variables.get("AWS_CA_BUNDLE") else { return Ok(ClientOptions::new()) };
+    let pem = std::fs::read(file)
+        .or_else(|error| invalid(format!("AWS_CA_BUNDLE: cannot read {file}: {error}")))?;
+    match Certificate::from_pem_bundle(pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&pem)) {
+        Ok(roots) if !roots.is_empty() => {
+            Ok(roots.into_iter().fold(ClientOptions::new(), ClientOptions::with_root_certificate))
         }
-        _ => Ok(()),
+        _ => invalid(format!("AWS_CA_BUNDLE: {file} has no certificate in PEM format")),
     }
 }
 
@@ -329,6 +387,29 @@ mod tests {
         ] {
             assert!(!local(&[]).with_endpoint(url).unwrap_err().to_string().contains("hunter2"), "{url}");
         }
+    }
+
+    #[test]
+    fn an_endpoint_with_the_bucket_and_a_bad_ca_bundle_are_named() {
+        let keys = [("AWS_ACCESS_KEY_ID", "made-up"), ("AWS_SECRET_ACCESS_KEY", "made-up")];
+        let error = local(&keys).with_endpoint("http://127.0.0.1:1/bucket/").unwrap().store().unwrap_err();
+        assert!(error.to_string().ends_with("Use http://127.0.0.1:1"), "{error}");
+        assert!(local(&keys).with_endpoint("http://bucket").unwrap().store().is_ok());
+        for file in ["/no/such/file", "/dev/null"] {
+            let error = local(&[keys[0], keys[1], ("AWS_CA_BUNDLE", file)]).store().unwrap_err().to_string();
+            assert!(error.starts_with("AWS_CA_BUNDLE") && error.contains(file), "{error}");
+        }
+    }
+
+    #[test]
+    fn only_plain_http_to_another_host_is_warned_of() {
+        let warns = |url| local(&[]).with_endpoint(url).unwrap().plaintext_warning().is_some();
+        assert!(["http://minio:9000", "http://192.0.2.1"].into_iter().all(warns));
+        assert!(
+            !["https://minio", "http://localhost:1", "http://127.0.0.2", "http://[::1]:1"]
+                .into_iter()
+                .any(warns)
+        );
     }
 
     #[test]

@@ -5,9 +5,10 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
-use datanode::{Epoch, NotWritable, RegionAliveKeeper, RegionId};
+use datanode::{Epoch, NotWritable, RegionAliveKeeper, RegionId, StorageOrigin};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use crate::bucket::Bucket;
 use crate::engine::Engines;
@@ -22,7 +23,13 @@ pub(crate) struct Node {
     pub options: Options,
     pub engines: Engines,
     pub runtime: Handle,
+    /// The id in the object `storage`.
+    pub stored_id: String,
+    /// The id that metasrv sees. It differs from `stored_id` in a copy.
     pub storage_id: String,
+    pub origin: StorageOrigin,
+    /// When the next commit would be due if all earlier ones had kept the commit budget.
+    pub commit_due: Mutex<Option<Instant>>,
     /// A random id that identifies this process in the records that it owns.
     pub process: u64,
     /// One permit for each byte that may wait for a commit.
@@ -57,7 +64,7 @@ impl Node {
     pub async fn bind_installation(&self, installation: u64) -> Result<(), Error> {
         let mut known = self.installation.lock().await;
         if installation != 0 && *known != Some(installation) {
-            identity::bind(self.bucket(), &self.storage_id, installation).await?;
+            identity::bind(self.bucket(), &self.stored_id, installation).await?;
             *known = Some(installation);
         }
         Ok(())

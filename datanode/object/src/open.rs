@@ -1,9 +1,10 @@
 //! The open protocol, which binds the engine's writer epochs to metasrv's epochs.
 //!
 //! 1. Read the record. Refuse a higher epoch, or the same epoch of another process.
-//! 2. Read the database's manifest, and note its writer epoch `w`.
+//! 2. Read the database's manifest, and note its writer epoch `w`. Refuse an older state than the region has served.
 //! 3. Swap the record to our epoch and a new claim.
 //! 4. Open the database, expecting `w`. The engine raises `w`, fences the log and replays it. If `w` has changed, go to step 1.
+//! 5. Before the first write is acknowledged, check that the record still names the database. A sweep may have deleted it before step 4.
 //!
 //! Step 2 must end before step 3 begins. An opener with a lower epoch passes step 3 before one with a higher epoch does, so it has read
 //! its `w` before the higher one's step 4. It therefore cannot open the database afterwards.
@@ -15,18 +16,19 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use datanode::fencing::Point;
-use datanode::{Epoch, OpenRequest};
+use datanode::{Epoch, OpenRequest, Served};
 use object_store::ObjectStore as _;
 use tokio::time::Instant;
 
-use crate::clone::clone_pieces;
+use crate::engine::Head;
 use crate::error::Error;
 use crate::keys::Span;
 use crate::node::Node;
-use crate::record::{Piece, RangeChange, Record, RecordedRange};
+use crate::record::{RangeChange, Record, RecordedRange};
 use crate::records::{self, MAX_CONFLICTS, Swap, Versioned};
 use crate::region::{Claim, Region};
-use crate::{engine, identity, sizes, take_over};
+use crate::served::{self, Required};
+use crate::{engine, identity, salvage, sizes, take_over};
 
 /// The time for which the results of [`prepare`] are used. They include the check for gaps in the log, which a follower that is
 /// promoted hours later must repeat.
@@ -58,16 +60,19 @@ pub(crate) async fn open(node: &Node, region: &Region, request: &OpenRequest) ->
     let mut own = claim;
     // A remembered record may be outdated. Then the first swap fails, and returns the current one.
     let remembered = prepared.or_else(|| own.as_ref().map(|claim| (claim.stored.clone(), None)));
-    let (mut stored, mut writer_epoch) = match remembered {
+    let (mut stored, mut head) = match remembered {
         Some(remembered) => remembered,
         None => (records::load(node.bucket(), region.id).await?, None),
     };
     for _ in 0..MAX_CONFLICTS {
+        if has_other_range(&stored.record, request) {
+            return Err(Error::Fenced { region: region.id, stored: Epoch(stored.record.epoch).next() });
+        }
         if !stored.record.admits(request.epoch, node.process) {
             region.observe(&stored.record);
             return Err(Error::Fenced { region: region.id, stored: Epoch(stored.record.epoch) });
         }
-        match attempt(node, region, request, stored, writer_epoch.take(), &mut own).await? {
+        match attempt(node, region, request, stored, head.take(), &mut own).await? {
             Attempt::Done(claim) => {
                 finish(region, request, claim);
                 return Ok(());
@@ -76,6 +81,13 @@ pub(crate) async fn open(node: &Node, region: &Region, request: &OpenRequest) ->
         }
     }
     Err(region.contended())
+}
+
+/// Returns whether metasrv has lost a split or merge, and has used its epoch again. Only a higher epoch makes it compare the ranges.
+fn has_other_range(record: &Record, request: &OpenRequest) -> bool {
+    let same_epoch =
+        record.range().zip(request.range.as_ref()).filter(|(own, _)| own.epoch == request.epoch.0);
+    same_epoch.is_some_and(|(own, new)| Span::from_range(new).as_ref() != Some(&own.span))
 }
 
 fn finish(region: &Region, request: &OpenRequest, claim: Arc<Claim>) {
@@ -96,6 +108,7 @@ fn finish(region: &Region, request: &OpenRequest, claim: Arc<Claim>) {
     state.epoch = Some(request.epoch);
     state.is_writable = is_writable && state.newest_epoch <= request.epoch;
     state.newest_epoch = state.newest_epoch.max(request.epoch);
+    state.served = state.served.max(Some(Served::new(request.epoch, 0))).filter(|_| is_writable);
 }
 
 async fn attempt(
@@ -103,7 +116,7 @@ async fn attempt(
     region: &Region,
     request: &OpenRequest,
     mut stored: Versioned,
-    writer_epoch: Option<u64>,
+    head: Option<Head>,
     own: &mut Option<Arc<Claim>>,
 ) -> Result<Attempt, Error> {
     check_presence(node, region, request, &mut stored).await?;
@@ -116,6 +129,22 @@ async fn attempt(
         )));
     }
     let part = request.take_over.as_ref().filter(|part| part.epoch.0 > record.last_take_over);
+    let required =
+        Required { served: request.served.filter(|_| !request.loss_accepted), has_range: range.is_some() };
+    if let Some(newer) = required.check_record(node, region.id, &stored).await? {
+        return Ok(Attempt::Retry(Box::new(newer)));
+    }
+    // Without a served state, as after a released version, only this shows a record from before a merge.
+    if part.is_none()
+        && !request.loss_accepted
+        && range.as_ref().is_some_and(|range| !record.holds(&range.span))
+    {
+        let finding =
+            format!("region {} has keys in its route that its record in the bucket lacks", region.id);
+        if let Some(newer) = served::confirm(node, region.id, &stored, finding).await? {
+            return Ok(Attempt::Retry(Box::new(newer)));
+        }
+    }
     let change = match &range {
         Some(_) if part.is_some() => RangeChange::Rebuild,
         Some(range) => record.change_to(&range.span),
@@ -140,9 +169,9 @@ async fn attempt(
         Some(claim) => Arc::new(Claim { stored, engine: claim.engine.clone() }),
         None => {
             own.take().iter().for_each(|outdated| outdated.cancel());
-            let acquired = match acquire(node, region, &stored, writer_epoch, &lead).await {
+            let acquired = match acquire(node, region, (&stored, head), required, &lead).await {
                 Err(Error::Missing { why, .. }) if request.loss_accepted => {
-                    salvage(node, region, request, &why).await?
+                    salvage::replace_database(node, region, request, &stored, &why).await?
                 }
                 acquired => acquired?,
             };
@@ -175,17 +204,20 @@ async fn attempt(
 pub(crate) async fn acquire(
     node: &Node,
     region: &Region,
-    stored: &Versioned,
-    writer_epoch: Option<u64>,
+    (stored, head): (&Versioned, Option<Head>),
+    required: Required,
     edit: &(impl Fn(&mut Record) + Sync),
 ) -> Result<Attempt, Error> {
-    let expected = match (&stored.record.database, writer_epoch) {
-        (Some(path), None) => match node.engines.writer_epoch(region.id, path).await {
-            Ok(epoch) => Some(epoch),
+    let head = match (&stored.record.database, head) {
+        (Some(path), None) => match node.engines.head(region.id, path).await {
+            Ok(head) => Some(head),
             Err(error) => return retry_if_outdated(node, region, stored, error).await,
         },
         (_, known) => known,
     };
+    if let Some(newer) = required.check(node, region.id, stored, head).await? {
+        return Ok(Attempt::Retry(Box::new(newer)));
+    }
     let mut record = Record { claim: rand::random(), ..stored.record.clone() };
     edit(&mut record);
     node.options.pauses.reach(Point::BeforeRaise).await;
@@ -198,7 +230,7 @@ pub(crate) async fn acquire(
         return Ok(Attempt::Done(Arc::new(Claim { stored, engine: None })));
     };
     node.loads.fetch_add(1, Relaxed);
-    match node.engines.open(region.id, path, expected).await {
+    match node.engines.open(region.id, path, head.map(|head| head.writer_epoch)).await {
         Ok(Some(engine)) => Ok(Attempt::Done(Arc::new(Claim { stored, engine: Some(engine) }))),
         Ok(None) => Ok(Attempt::Retry(Box::new(records::load(node.bucket(), region.id).await?))),
         Err(error) => retry_if_outdated(node, region, &stored, error).await,
@@ -214,7 +246,9 @@ async fn retry_if_outdated(
 ) -> Result<Attempt, Error> {
     if matches!(error, Error::Missing { .. }) {
         let found = records::load(node.bucket(), region.id).await?;
-        if (found.record.claim, &found.record.database) != (stored.record.claim, &stored.record.database) {
+        let is_other =
+            (found.record.claim, &found.record.database) != (stored.record.claim, &stored.record.database);
+        if is_other && found.version != stored.version {
             return Ok(Attempt::Retry(Box::new(found)));
         }
     }
@@ -241,7 +275,7 @@ async fn check_presence(
     if stored.version.is_none() && request.epoch > Epoch(1) {
         let folder = format!("{}/{}", engine::FOLDER, region.id).into();
         let (verified, listed) = tokio::join!(
-            identity::verify(node.bucket(), &node.storage_id),
+            identity::verify(node.bucket(), &node.stored_id),
             node.bucket().list_with_delimiter(Some(&folder))
         );
         verified?;
@@ -252,39 +286,19 @@ async fn check_presence(
         }
         if !request.loss_accepted {
             return missing(&format!(
-                "{folder} has a database, but the region's record below regions/ is missing"
+                "{folder} has a database, but the region's record below regions/ is missing. The database is kept"
             ));
         }
-        stored.record.abandoned = databases.iter().map(ToString::to_string).collect();
+        stored.record.abandoned = salvage::by_last_write(node, region.id).await?;
+        stored.record.database = stored.record.abandoned.pop();
+        // The kind of the keyspace and the keys of the database are those of the request.
+        stored.record.ranges.extend(
+            request.range.as_ref().map(|range| RecordedRange::new(request.epoch, range)).transpose()?,
+        );
         // The region has had a database, so its take-over may be complete, and the source's values outdated.
         stored.record.last_take_over = request.take_over.as_ref().map_or(0, |part| part.epoch.0);
     }
     Ok(())
-}
-
-/// Replaces a database that cannot be opened, after an operator has accepted the loss. Its tables are kept if a manifest is left.
-async fn salvage(node: &Node, region: &Region, request: &OpenRequest, why: &str) -> Result<Attempt, Error> {
-    let stored = records::load(node.bucket(), region.id).await?;
-    let Some(database) =
-        stored.record.database.clone().filter(|_| stored.record.admits(request.epoch, node.process))
-    else {
-        return Ok(Attempt::Retry(Box::new(stored)));
-    };
-    tracing::warn!(region = %region.id, database, why, "replacing a damaged database");
-    let pieces = vec![Piece { database: database.clone(), span: Span::all() }];
-    let engine = match clone_pieces(&node.engines, region.id, request.epoch, pieces).await {
-        Err(Error::Missing { .. }) => None,
-        engine => engine?,
-    };
-    let mut record = Record {
-        claim: rand::random(),
-        epoch: request.epoch.0,
-        owner: Some(node.process),
-        ..stored.record.clone()
-    };
-    record.abandoned.push(database);
-    record.database = engine.as_ref().map(|engine| engine.path.clone());
-    Ok(Attempt::from_swap(records::swap(node.bucket(), region.id, &stored, record).await?, engine))
 }
 
 /// Opens the database again under the same epoch, after the engine has closed. The caller has the region's turn.
@@ -304,7 +318,13 @@ pub(crate) async fn reopen(node: &Node, region: &Region, epoch: Epoch) -> Result
             }
             return Err(region.fenced());
         }
-        match acquire(node, region, &stored, None, &|_| {}).await? {
+        let required = Required { served: region.state().served, has_range: stored.record.range().is_some() };
+        let acquired = acquire(node, region, (&stored, None), required, &|_| {}).await;
+        if let Err(Error::Behind(finding)) = &acquired {
+            region.state().is_writable = false;
+            node.give_up(region.id, epoch, finding.clone());
+        }
+        match acquired? {
             Attempt::Done(claim) => {
                 tracing::info!(region = %region.id, %epoch, "reopened the region's database");
                 region.set_claim(Arc::clone(&claim));
@@ -319,11 +339,11 @@ pub(crate) async fn reopen(node: &Node, region: &Region, epoch: Epoch) -> Result
 /// Does steps 1 and 2 for a candidate, which shortens the pause of a migration. Changes nothing in the bucket.
 pub(crate) async fn prepare(node: &Node, region: &Region) -> Result<(), Error> {
     let stored = records::load(node.bucket(), region.id).await?;
-    let writer_epoch = match &stored.record.database {
-        Some(path) => Some(node.engines.writer_epoch(region.id, path).await?),
+    let head = match &stored.record.database {
+        Some(path) => Some(node.engines.head(region.id, path).await?),
         None => None,
     };
     let mut state = region.state();
-    (state.prepared, state.prepared_at) = (Some((stored, writer_epoch)), Some(Instant::now()));
+    (state.prepared, state.prepared_at) = (Some((stored, head)), Some(Instant::now()));
     Ok(())
 }

@@ -14,6 +14,9 @@ pub struct Options {
     /// The average time between two log writes of a busy region, which bounds the bill. A quiet region and a full batch do not wait.
     /// Default: 100 ms.
     pub commit_interval: Duration,
+    /// The average number of log writes a second, over all regions. Regions wait for it only while the datanode is above it, and for
+    /// at most 500 ms. Set `commit_interval` to zero with it, so that a lone writer never waits. Default: `None`.
+    pub commit_budget: Option<u32>,
     /// The size of the block cache that all regions share. Default: 256 MiB.
     pub cache_bytes: u64,
     /// The limit for written data in memory, over all regions. Default: 256 MiB.
@@ -43,6 +46,7 @@ impl Default for Options {
     fn default() -> Options {
         Options {
             commit_interval: Duration::from_millis(100),
+            commit_budget: None,
             cache_bytes: 256 << 20,
             write_buffer_bytes: 256 << 20,
             gc_delay: Duration::from_secs(15 * 60),
@@ -81,6 +85,7 @@ impl Options {
                 self.write_buffer_bytes >= Self::MIN_WRITE_BUFFER_BYTES,
                 "write_buffer_bytes must be at least 16 MiB",
             ),
+            (self.commit_budget != Some(0), "commit_budget must be at least 1"),
             (Self::GC_DELAYS.contains(&self.gc_delay), "gc_delay must be between 3 s and 7 days"),
             (self.request_timeout > self.commit_interval, "request_timeout must exceed commit_interval"),
             (self.request_timeout <= Duration::from_secs(3_600), "request_timeout must be at most an hour"),

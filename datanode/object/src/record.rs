@@ -149,6 +149,12 @@ impl Record {
         }
     }
 
+    /// Returns whether the region has ever had all keys of `span`, and has not released them since.
+    pub fn holds(&self, span: &Span) -> bool {
+        let handed_off = self.hand_offs.iter().map(|hand_off| &hand_off.span);
+        span.subtract(handed_off.chain([&self.span()])).is_empty()
+    }
+
     /// Returns the region's own data in `span`: from its range, and from hand-offs that an undo takes back.
     pub fn own_pieces(&self, span: &Span) -> Vec<Piece> {
         let current = self.range().map(|range| (&self.database, &range.span));
@@ -222,6 +228,14 @@ impl Record {
             found.live.extend(live);
         }
         Some(found)
+    }
+
+    /// Gives up all data, and refuses writers below `fence`.
+    pub fn delete(&mut self, fence: Epoch) {
+        self.seal(fence);
+        (self.deleted, self.database) = (true, None);
+        self.hand_offs.clear();
+        self.abandoned.clear();
     }
 
     /// The databases that the sweep must keep.

@@ -1,19 +1,19 @@
 //! Reads, lists and swaps the records of regions. Callers set the time limits.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use chrono::{DateTime, Utc};
 use datanode::RegionId;
-use futures_util::TryStreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::path::Path;
-use object_store::{ObjectStore as _, ObjectStoreExt as _, PutMode, UpdateVersion};
+use object_store::{ObjectMeta, ObjectStore as _, ObjectStoreExt as _, PutMode, UpdateVersion};
 
 use crate::bucket::Bucket;
 use crate::error::Error;
-use crate::identity::{self, LAYOUT};
+use crate::identity::{self, LAYOUT, fingerprint};
 use crate::record::Record;
 
-const FOLDER: &str = "regions";
+pub(crate) const FOLDER: &str = "regions";
 
 /// Attempts of one request that keeps failing. The S3 client also retries each of them.
 const ATTEMPTS: u32 = 3;
@@ -29,8 +29,6 @@ pub(crate) struct Versioned {
     pub record: Record,
     /// `None` if the bucket has no record of the region.
     pub version: Option<UpdateVersion>,
-    /// When the bucket stored this version. Known only for a version that was read.
-    pub modified: Option<DateTime<Utc>>,
 }
 
 /// The result of a compare-and-swap.
@@ -40,7 +38,7 @@ pub(crate) enum Swap {
     Conflict(Versioned),
 }
 
-fn path(region: RegionId) -> Path {
+pub(crate) fn path(region: RegionId) -> Path {
     Path::from(format!("{FOLDER}/{:020}", region.0))
 }
 
@@ -60,7 +58,7 @@ pub(crate) async fn load(bucket: &Bucket, region: RegionId) -> Result<Versioned,
     let meta = found.meta.clone();
     let record = identity::parse(&path, &found.bytes().await?)?;
     let version = Some(UpdateVersion { e_tag: meta.e_tag, version: meta.version });
-    Ok(Versioned { record, version, modified: Some(meta.last_modified) })
+    Ok(Versioned { record, version })
 }
 
 /// Replaces the version `current` with `record`.
@@ -79,7 +77,7 @@ pub(crate) async fn swap(
     loop {
         let error = match bucket.put_opts(&path(region), body.clone().into(), mode.clone().into()).await {
             Ok(result) => {
-                return Ok(Swap::Done(Versioned { record, version: Some(result.into()), modified: None }));
+                return Ok(Swap::Done(Versioned { record, version: Some(result.into()) }));
             }
             Err(error) => error,
         };
@@ -98,12 +96,35 @@ pub(crate) async fn swap(
     }
 }
 
-/// Returns the regions above `after` that have a record, in ascending order.
-pub(crate) async fn list(bucket: &Bucket, after: RegionId) -> Result<Vec<RegionId>, Error> {
+/// Lists the records of the regions above `after`.
+pub(crate) async fn list(bucket: &Bucket, after: RegionId) -> Result<BTreeMap<RegionId, ObjectMeta>, Error> {
     let objects: Vec<_> = bucket.list_with_offset(Some(&FOLDER.into()), &path(after)).try_collect().await?;
-    let mut regions: Vec<RegionId> =
-        objects.iter().filter_map(|object| object.location.filename()?.parse().ok()).map(RegionId).collect();
-    regions.retain(|region| *region > after);
-    regions.sort_unstable();
-    Ok(regions)
+    let numbered = objects
+        .into_iter()
+        .filter_map(|object| Some((RegionId(object.location.filename()?.parse().ok()?), object)));
+    Ok(numbered.filter(|(region, _)| *region > after).collect())
+}
+
+/// Identifies the version of a listed object.
+pub(crate) fn tag(object: &ObjectMeta) -> u64 {
+    fingerprint(&format!("{:?} {} {}", object.e_tag, object.size, object.last_modified.timestamp_micros()))
+}
+
+/// Records by region. A damaged one has the message that names it.
+pub(crate) type Loaded = BTreeMap<RegionId, Result<Versioned, String>>;
+
+/// Reads the first `limit` records above `after`.
+pub(crate) async fn load_all(bucket: &Bucket, after: RegionId, limit: usize) -> Result<Loaded, Error> {
+    load_each(bucket, list(bucket, after).await?.into_keys().take(limit).collect()).await
+}
+
+/// Reads the records of these regions.
+pub(crate) async fn load_each(bucket: &Bucket, regions: Vec<RegionId>) -> Result<Loaded, Error> {
+    let load = |region| async move {
+        match load(bucket, region).await {
+            Err(Error::Invalid(why)) if identity::is_damaged(&why) => Ok((region, Err(why))),
+            loaded => loaded.map(|stored| (region, Ok(stored))),
+        }
+    };
+    stream::iter(regions).map(load).buffer_unordered(64).try_collect().await
 }

@@ -4,12 +4,12 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use datanode::{Epoch, RegionId};
+use datanode::{Epoch, RegionId, Served};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::bucket::Bucket;
-use crate::engine::Engine;
+use crate::engine::{Engine, Head};
 use crate::error::Error;
 use crate::mutex::lock;
 use crate::queue::Queue;
@@ -46,8 +46,10 @@ pub(crate) struct State {
     /// The highest epoch that was seen in the record.
     pub newest_epoch: Epoch,
     pub claim: Option<Arc<Claim>>,
-    /// The record and the engine's writer epoch, which a migration's target prefetches in that order.
-    pub prepared: Option<(Versioned, Option<u64>)>,
+    /// The state that this process has made durable under `epoch`. Its position is the number of a log object.
+    pub served: Option<Served>,
+    /// The record and the database's head, which a migration's target prefetches in that order.
+    pub prepared: Option<(Versioned, Option<Head>)>,
     /// When `prepared` was read. Set exactly while the region is open as a candidate or follower.
     pub prepared_at: Option<Instant>,
 }

@@ -9,8 +9,9 @@ use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use datanode::{
     Abilities, Epoch, FollowOutcome, Following, Halves, KeyRange, OpenAs, OpenOptions, OpenRequest, Position,
-    Recovery, RegionAliveKeeper, RegionError, RegionId, RegionRole, RegionServer, RegionSizes, RegionStat,
-    RemoteStorage, Storage, StoredRegion, TakeOverCheck, TakeOverProposal, WriteGuard,
+    Progress, Recovery, RegionAliveKeeper, RegionError, RegionId, RegionRole, RegionServer, RegionSizes,
+    RegionStat, RemoteStorage, Served, Storage, StorageOrigin, StoredRegion, TakeOverCheck, TakeOverProposal,
+    WriteGuard,
 };
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::Semaphore;
@@ -30,10 +31,10 @@ use crate::read::{self, Page};
 use crate::records::Swap;
 use crate::region::Region;
 use crate::sweep::{self, LiveRegions, SweepReport};
-use crate::{check, commit, follower, identity, open, records, sizes};
+use crate::{check, commit, diagnosis, follower, identity, listing, open, records, sizes};
 
 /// The time limit of an open, including its take-over.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time limit of one follow. The next one continues with the tables that are still missing.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(60);
@@ -93,18 +94,36 @@ async fn start(
     runtime: Handle,
     may_create: bool,
 ) -> Result<(Arc<Node>, Vec<String>), Error> {
-    let bucket = Bucket::new(location.store()?);
-    let mut report = check::check_sequentially(&bucket, &location).await?;
-    let identity = match identity::load(&bucket).await? {
-        Some((identity, _)) => identity,
-        None if !may_create => {
-            return Err(Error::Invalid("no datanode has used this prefix. Check its spelling".to_owned()));
+    let bucket = Bucket::open(&location)?;
+    location
+        .credential_source()
+        .iter()
+        .for_each(|source| tracing::info!(source, "using credentials for the bucket"));
+    let mut report = match check::check_sequentially(&bucket, &location).await {
+        // A sweep is the cure for a full bucket.
+        Err(Error::Unavailable(why)) if !may_create && diagnosis::is_full(&why) => {
+            check::CheckReport::default()
         }
+        report => report?,
+    };
+    let identity = match check::retry(&bucket, || identity::load(&bucket)).await? {
+        Some((identity, _)) => identity,
+        None if !may_create => return Err(identity::unused_prefix()),
         None => {
             check::check_races(&bucket).await?;
-            identity::create(&bucket).await?
+            check::retry(&bucket, || identity::create(&bucket)).await?
         }
     };
+    let id_of_copy =
+        check::retry(&bucket, || identity::id_of_copy(&bucket, &location, &identity.id, may_create)).await?;
+    let mut origin = StorageOrigin::new(location.to_string());
+    (origin.is_bucket, origin.copy_of) = (true, id_of_copy.as_ref().map(|_| identity.id.clone()));
+    if let Some(original) = &origin.copy_of {
+        tracing::info!(
+            original,
+            "this prefix is a copy, so it is another storage until a snapshot restore or `metactl recover` adopts it"
+        );
+    }
     let start_time = match options.start_time {
         Some(time) => {
             report.warnings.clear();
@@ -118,7 +137,10 @@ async fn start(
         engines: Engines::new(bucket, Arc::new(EngineClock::new(start_time)), &options),
         options,
         runtime,
-        storage_id: identity.id,
+        storage_id: id_of_copy.unwrap_or_else(|| identity.id.clone()),
+        stored_id: identity.id,
+        origin,
+        commit_due: Default::default(),
         process: rand::random(),
         queue_room: Arc::new(Semaphore::new(queue_bytes)),
         keeper: OnceLock::new(),
@@ -231,12 +253,13 @@ impl ObjectRegions {
             .await
     }
 
-    /// Finds the data of dropped and merged regions that were unused for `keep`, and deletes it if `delete` is set.
+    /// Finds the data of dropped and merged regions. With `delete`, marks it, and deletes the data that has not changed since a sweep
+    /// marked it at least `keep` ago.
     ///
     /// `live` must query metasrv when it is polled, not earlier. The sweep is safe while datanodes run, and can be repeated.
     ///
     /// # Errors
-    /// `live` or the bucket fails, or they belong to different installations.
+    /// `live` or the bucket fails, or they belong to different installations. A damaged object is only reported.
     pub async fn sweep(
         &self,
         live: impl Future<Output = Result<LiveRegions, Error>>,
@@ -244,14 +267,9 @@ impl ObjectRegions {
         delete: bool,
     ) -> Result<SweepReport, Error> {
         let node = Arc::clone(&self.node);
-        let records =
-            run_on(
-                &self.node.runtime,
-                async move { sweep::load_records(&node, RegionId(0), usize::MAX).await },
-            )
-            .await?;
+        let survey = run_on(&self.node.runtime, async move { sweep::survey(&node).await }).await?;
         let (node, live) = (Arc::clone(&self.node), live.await?);
-        run_on(&self.node.runtime, async move { sweep::sweep(&node, records, &live, keep, delete).await })
+        run_on(&self.node.runtime, async move { sweep::sweep(&node, survey, &live, keep, delete).await })
             .await
     }
 
@@ -314,7 +332,7 @@ async fn close(node: Arc<Node>, region: Arc<Region>) -> Result<(), Error> {
     let claim = Some(region.state()).filter(|state| state.is_writable).and_then(|state| state.claim.clone());
     let Some(claim) = claim else { return Ok(()) };
     let flush = async {
-        // The sweep counts a dropped region's age from this swap. It also fails for a replaced writer, whose flush would only log errors.
+        // The swap fails for a replaced writer, whose flush would only log errors.
         let is_owner = matches!(region.update(node.bucket(), &claim.stored, |_| {}).await?, Swap::Done(_));
         match &claim.engine {
             // A flush shortens the next open.
@@ -421,6 +439,9 @@ impl RegionServer for ObjectRegions {
     fn abilities(&self) -> Abilities<'_> {
         Abilities::default()
             .with_recovery(self)
+            .with_catalog(self)
+            .with_progress(self)
+            .with_storage_origin(&self.node.origin)
             .with_take_over_check(self)
             .with_sizes(self)
             .with_following(self)
@@ -497,12 +518,18 @@ impl Following for ObjectRegions {
 #[async_trait]
 impl Recovery for ObjectRegions {
     async fn stored_regions(&self, after: RegionId, limit: usize) -> Result<Vec<StoredRegion>, RegionError> {
-        let list = move |node: Arc<Node>| async move {
-            identity::verify(node.bucket(), &node.storage_id).await?;
-            let records = sweep::load_records(&node, after, limit).await?;
-            Ok(records.iter().map(|(id, stored)| stored.record.describe(*id)).collect())
-        };
+        let list = move |node: Arc<Node>| async move { listing::stored_regions(&node, after, limit).await };
         Ok(self.run(OPEN_TIMEOUT, "listing the regions", list).await?)
+    }
+}
+
+impl Progress for ObjectRegions {
+    fn served(&self) -> Vec<(RegionId, Served)> {
+        self.node
+            .all_regions()
+            .iter()
+            .filter_map(|region| Some((region.id, region.state().served?)))
+            .collect()
     }
 }
 

@@ -1,26 +1,35 @@
 //! Deletes the data of dropped and merged regions, and databases that no record names.
 //!
-//! Records and the empty fence objects stay for ever. Without them, a process that was paused long ago could write again.
+//! One sweep marks such data. A later one deletes it, if it has not changed since. Records and the empty fence objects stay for ever.
+//! Without them, a process that was paused long ago could write again.
+
+mod databases;
+mod marks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use datanode::{Epoch, RegionId};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStore as _};
-use slatedb::VersionedManifest;
+use tokio::time::sleep;
 
+use self::marks::Marks;
 use crate::error::Error;
 use crate::node::Node;
 use crate::open::Attempt;
-use crate::record::{Record, RecordedRange};
+use crate::record::Record;
 use crate::records::{self, Swap, Versioned};
 use crate::region::Region;
-use crate::{engine, identity, take_over};
+use crate::served::Required;
+use crate::usage::{self, Usage};
+use crate::{catalog, diagnosis, engine, identity, take_over};
 
 /// The time limit for one region or database.
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The number of concurrent listings.
+const CONCURRENCY: usize = 32;
 
 /// The regions that have a route in any cluster of one metasrv installation. A sweep keeps them.
 #[derive(Clone, Default, Debug)]
@@ -30,12 +39,20 @@ pub struct LiveRegions {
     pub installation: u64,
     /// The regions that have a route.
     pub regions: BTreeSet<RegionId>,
+    /// The id up to which a missing route proves a drop. `None` means all ids. Above it, the bucket itself must show the drop or merge.
+    pub complete_up_to: Option<RegionId>,
 }
 
 impl LiveRegions {
     /// Takes the regions as the leader lists them. A standby's list may be outdated.
     pub fn new(installation: u64, regions: impl IntoIterator<Item = RegionId>) -> LiveRegions {
-        LiveRegions { installation, regions: regions.into_iter().collect() }
+        LiveRegions { installation, regions: regions.into_iter().collect(), complete_up_to: None }
+    }
+
+    /// Sets [`LiveRegions::complete_up_to`] to the `complete_region_id` of the leader's status. Read that status before the regions.
+    #[must_use]
+    pub fn with_complete_up_to(self, region: RegionId) -> LiveRegions {
+        LiveRegions { complete_up_to: Some(region), ..self }
     }
 }
 
@@ -49,6 +66,10 @@ pub struct SweepReport {
     pub databases: Vec<(String, u64)>,
     /// The regions without a route that are kept, with the reason.
     pub kept: Vec<(RegionId, &'static str)>,
+    /// The bytes that are marked, and that a later sweep will delete.
+    pub marked_bytes: u64,
+    /// The objects that were skipped, and the steps that failed.
+    pub problems: Vec<String>,
 }
 
 impl SweepReport {
@@ -56,216 +77,223 @@ impl SweepReport {
     pub fn bytes(&self) -> u64 {
         self.databases.iter().map(|(_, bytes)| bytes).sum()
     }
+
+    /// Notes the failure of one step. Only a failing bucket ends the sweep.
+    fn tolerate<T>(&mut self, node: &Node, result: Result<T, Error>) -> Result<Option<T>, Error> {
+        match result {
+            Err(Error::Unavailable(why)) if node.bucket().health().failure().is_some() => {
+                Err(Error::Unavailable(why))
+            }
+            result => Ok(result.map_err(|error| self.problems.push(error.to_string())).ok()),
+        }
+    }
 }
 
 type Records = BTreeMap<RegionId, Versioned>;
 
-pub(crate) async fn load_records(node: &Node, after: RegionId, limit: usize) -> Result<Records, Error> {
-    let ids = records::list(node.bucket(), after).await?.into_iter().take(limit);
-    let load = |id| async move { records::load(node.bucket(), id).await.map(|stored| (id, stored)) };
-    stream::iter(ids).map(load).buffer_unordered(64).try_collect().await
+/// The part of the bucket that must be read before metasrv is. A region gets its route before its record, so a new region then never
+/// looks dropped.
+pub(crate) struct Survey {
+    marks: Marks,
+    listed: BTreeMap<RegionId, ObjectMeta>,
+    records: Records,
+    /// The regions whose records are damaged, each with the message.
+    damaged: BTreeMap<RegionId, String>,
 }
 
-/// `records` must be older than `live`: a region gets its route before its record, so a new region then never looks dropped.
+pub(crate) async fn survey(node: &Node) -> Result<Survey, Error> {
+    let (marks, listed) = tokio::try_join!(Marks::load(node), records::list(node.bucket(), RegionId(0)))?;
+    let unfinished = listed.iter().filter(|(id, object)| !marks.is_region_finished(**id, object));
+    let loaded = records::load_each(node.bucket(), unfinished.map(|(id, _)| *id).collect()).await?;
+    let mut survey = Survey { marks, listed, records: Records::new(), damaged: BTreeMap::new() };
+    for (id, stored) in loaded {
+        match stored {
+            Ok(stored) => drop(survey.records.insert(id, stored)),
+            Err(why) => drop(survey.damaged.insert(id, why)),
+        }
+    }
+    Ok(survey)
+}
+
 pub(crate) async fn sweep(
     node: &Node,
-    mut records: Records,
+    survey: Survey,
     live: &LiveRegions,
     keep: Duration,
     delete: bool,
 ) -> Result<SweepReport, Error> {
-    identity::verify(node.bucket(), &node.storage_id).await?.0.require_installation(live.installation)?;
+    identity::verify(node.bucket(), &node.stored_id).await?.0.require_installation(live.installation)?;
     let mut report = SweepReport::default();
-    let usage = Usage::new(&records, live);
-    for (id, stored) in
-        records.iter().filter(|(id, stored)| !live.regions.contains(id) && !stored.record.deleted)
-    {
-        let age =
-            stored.modified.and_then(|at| (node.engines.clock.now() - at).to_std().ok()).unwrap_or_default();
-        match usage
-            .need_for(*id, &stored.record)
-            .or((age < keep).then_some("the region was open more recently than --keep"))
-        {
-            Some(reason) => report.kept.push((*id, reason)),
-            None => report.regions.push(*id),
-        }
-    }
-    for id in std::mem::take(&mut report.regions) {
+    let unneeded = unneeded_regions(&survey, live, &catalog::entries(node.bucket()).await?, &mut report);
+    let Survey { mut marks, listed, mut records, damaged } = survey;
+    report.problems.extend(damaged.values().cloned());
+    let list = |id: RegionId| async move {
+        Ok::<_, Error>((id, list_objects(node, &format!("{}/{id}", engine::FOLDER)).await?))
+    };
+    let unneeded: Vec<_> = stream::iter(unneeded).map(list).buffered(CONCURRENCY).try_collect().await?;
+    let mut unrecorded = Vec::new();
+    for (id, objects) in unneeded {
         let Some(stored) = records.get_mut(&id) else { continue };
-        if delete && !node.within(STEP_TIMEOUT, "sealing a region", delete_region(node, id, stored)).await? {
-            report.kept.push((id, "a datanode has just opened the region"));
+        if !marks.is_due(records::path(id).as_ref(), stored.record.nonce, &objects, keep) {
+            report.kept.push((id, "the region is marked, and was open more recently than --keep"));
+            report.marked_bytes += objects.iter().map(|object| object.size).sum::<u64>();
             continue;
         }
-        mark_deleted(&mut stored.record);
+        let fence = Epoch(stored.record.epoch).next();
+        if delete {
+            match report.tolerate(node, delete_region(node, id, stored, fence).await)? {
+                Some(Deletion::Recorded) => {}
+                Some(Deletion::Unrecorded(sealed)) => unrecorded.push((id, *sealed, fence)),
+                Some(Deletion::Opened) => {
+                    report.kept.push((id, "a datanode has just opened the region"));
+                    continue;
+                }
+                None => continue,
+            }
+        }
+        stored.record.delete(fence);
         report.regions.push(id);
     }
-    let mut unnamed = unnamed_databases(node, &records).await?;
-    // A child pins its ancestors with checkpoints, so children go first.
-    let mut released = BTreeSet::new();
-    loop {
-        let is_free = |manifest: &Option<VersionedManifest>| {
-            manifest
-                .iter()
-                .flat_map(|it| it.checkpoints())
-                .all(|pin| pin.expire_time.is_some() || released.contains(&pin.id))
+    let left = databases::sweep(node, (&records, &damaged), &mut marks, (keep, delete), &mut report).await?;
+    if !delete {
+        return Ok(report);
+    }
+    for (id, sealed, fence) in &unrecorded {
+        let recorded = record_deletion(node, *id, sealed, *fence).await;
+        report.tolerate(node, recorded)?;
+    }
+    // The listing has an older version of a record that this sweep has changed. The next sweep notes that region.
+    let is_finished = |id: &RegionId| {
+        records.get(id).is_some_and(|stored| stored.record.deleted)
+            && !left.contains(id)
+            && !report.regions.contains(id)
+    };
+    listed.iter().filter(|(id, _)| is_finished(id)).for_each(|(id, object)| marks.finish_region(*id, object));
+    if unless_full(node, "saving the marks", marks.save(node)).await?.is_none() && report.marked_bytes > 0 {
+        report.problems.push(
+            "the bucket is too full for the marks. To delete without waiting, add --keep 0s".to_owned(),
+        );
+    }
+    Ok(report)
+}
+
+/// Returns the regions that are known to be dropped or merged, and reports the other regions without a route.
+fn unneeded_regions(
+    survey: &Survey,
+    live: &LiveRegions,
+    catalog: &[String],
+    report: &mut SweepReport,
+) -> Vec<RegionId> {
+    let records = || {
+        survey.records.iter().map(|(id, stored)| (*id, &stored.record)).filter(|(_, record)| !record.deleted)
+    };
+    let usage = Usage::new(records().map(|(_, record)| record), catalog);
+    let keyspace = |record: &Record| record.range().map(|range| range.keyspace);
+    let routed: BTreeSet<u64> =
+        records().filter(|(id, _)| live.regions.contains(id)).filter_map(|(_, it)| keyspace(it)).collect();
+    // A damaged record does not show its keyspace, so any keyspace may still have a route.
+    let knows_all_routed = !survey.damaged.keys().any(|id| live.regions.contains(id));
+    let is_dropped = |(id, record): &(RegionId, &Record)| {
+        let is_unrouted =
+            !live.regions.contains(id) && keyspace(record).is_none_or(|it| !routed.contains(&it));
+        let lacks_route = live.complete_up_to.is_none_or(|last| *id <= last)
+            && (knows_all_routed || keyspace(record).is_none());
+        is_unrouted && (lacks_route || usage.is_dropped(*id, record))
+    };
+    let is_taker = |it: &(RegionId, &Record)| {
+        live.regions.contains(&it.0) || !(is_dropped(it) || usage.is_replaced(it.1))
+    };
+    let sources = usage::sources(records().filter(is_taker).map(|(_, record)| record));
+    let mut unneeded = Vec::new();
+    for (id, record) in records().filter(|(id, _)| !live.regions.contains(id)) {
+        let reason = match keyspace(record) {
+            _ if sources.contains(&id) => "the region's merge has not finished",
+            _ if is_dropped(&(id, record)) || usage.is_replaced(record) => {
+                unneeded.push(id);
+                continue;
+            }
+            Some(keyspace) if routed.contains(&keyspace) => {
+                "the region has the newest data of some keys, which a merge or a restore needs"
+            }
+            _ => "nothing shows that the region was dropped. `metactl recover` brings it back",
         };
-        let free: Vec<_> = unnamed.extract_if(.., |(_, _, manifest)| is_free(manifest)).collect();
-        if free.is_empty() {
-            return Ok(report);
+        report.kept.push((id, reason));
+    }
+    unneeded
+}
+
+async fn list_objects(node: &Node, folder: &str) -> Result<Vec<ObjectMeta>, Error> {
+    Ok(node.bucket().list(Some(&folder.into())).try_collect().await?)
+}
+
+/// Runs a step that writes. Returns `None` once the bucket is full, because the engine would retry for ever.
+async fn unless_full<T>(
+    node: &Node,
+    name: &str,
+    work: impl Future<Output = Result<T, Error>>,
+) -> Result<Option<T>, Error> {
+    let is_full = async {
+        while node.bucket().health().full().is_none() {
+            sleep(Duration::from_millis(50)).await;
         }
-        for (id, path, manifest) in free {
-            released.extend(
-                manifest
-                    .iter()
-                    .flat_map(|it| it.external_dbs())
-                    .filter_map(|parent| parent.final_checkpoint_id),
-            );
-            let bytes = node
-                .within(
-                    STEP_TIMEOUT,
-                    "deleting a database",
-                    delete_database(node, id, &path, manifest.as_ref(), delete),
-                )
-                .await?;
-            report.databases.extend((bytes > 0).then_some((path, bytes)));
-        }
+    };
+    tokio::select! {
+        biased;
+        () = is_full => Ok(None),
+        result = node.within(STEP_TIMEOUT, name, work) => match result {
+            Err(Error::Unavailable(why)) if diagnosis::is_full(&why) => Ok(None),
+            result => result.map(Some),
+        },
     }
 }
 
-/// The key ranges and take-over sources that decide whether a sweep must keep a region without a route.
-struct Usage {
-    /// The recorded ranges of each keyspace that has a routed region.
-    ranges: BTreeMap<u64, Vec<RecordedRange>>,
-    /// The sources of take-overs that can still be undone.
-    sources: BTreeSet<RegionId>,
+enum Deletion {
+    Recorded,
+    /// The bucket is too full to replace this version of the record.
+    Unrecorded(Box<Versioned>),
+    /// The record has changed since it was read.
+    Opened,
 }
 
-impl Usage {
-    fn new(records: &Records, live: &LiveRegions) -> Usage {
-        let routed = || live.regions.iter().filter_map(|id| records.get(id)).map(|stored| &stored.record);
-        let mut ranges: BTreeMap<u64, Vec<RecordedRange>> =
-            routed().filter_map(Record::range).map(|range| (range.keyspace, Vec::new())).collect();
-        for range in
-            records.values().filter(|stored| !stored.record.deleted).flat_map(|stored| &stored.record.ranges)
-        {
-            ranges.entry(range.keyspace).and_modify(|known| known.push(range.clone()));
-        }
-        Usage {
-            ranges,
-            sources: routed()
-                .flat_map(|record| &record.sources)
-                .map(|source| RegionId(source.region))
-                .collect(),
-        }
-    }
-
-    /// Returns why a region without a route is still needed.
-    fn need_for(&self, id: RegionId, record: &Record) -> Option<&'static str> {
-        // Recovery gives each key to the range with the highest epoch, so it adopts this region unless newer ranges cover it.
-        let is_newest = |own: &RecordedRange| {
-            let Some(others) = self.ranges.get(&own.keyspace) else { return false };
-            !own.span
-                .subtract(others.iter().filter(|other| other.epoch > own.epoch).map(|other| &other.span))
-                .is_empty()
-        };
-        if record.ranges.iter().any(is_newest) {
-            Some("the region has the newest data of some keys, which a merge or a restore needs")
-        } else {
-            self.sources.contains(&id).then_some("the region's merge has not finished")
-        }
-    }
-}
-
-fn mark_deleted(record: &mut Record) {
-    record.deleted = true;
-    record.database = None;
-    record.hand_offs.clear();
-    record.abandoned.clear();
-}
-
-/// Fences the region's last writer, and marks its record. Returns `false` if the record has changed since it was read.
-async fn delete_region(node: &Node, id: RegionId, stored: &Versioned) -> Result<bool, Error> {
-    let fence = Epoch(stored.record.epoch).next();
-    let sealed = match take_over::seal(node, &Region::new(id), stored, fence).await {
-        Ok(Attempt::Done(claim)) => claim.stored.clone(),
-        Ok(Attempt::Retry(_)) => return Ok(false),
-        // A damaged database is deleted without a fence. Its writer still stops at the record's epoch.
-        Err(Error::Missing { .. }) => match records::load(node.bucket(), id).await? {
+/// Fences the region's last writer, and marks its record as deleted.
+async fn delete_region(
+    node: &Node,
+    id: RegionId,
+    stored: &Versioned,
+    fence: Epoch,
+) -> Result<Deletion, Error> {
+    let region = Region::new(id);
+    let seal = take_over::seal(node, &region, stored, fence, Required::default());
+    let sealed = match unless_full(node, "sealing a region", Box::pin(seal)).await {
+        Ok(Some(Attempt::Done(claim))) => claim.stored.clone(),
+        Ok(Some(Attempt::Retry(_))) => return Ok(Deletion::Opened),
+        // The database is then deleted without a fence. Its writer still stops at the record's epoch.
+        Ok(None) | Err(Error::Missing { .. }) => match records::load(node.bucket(), id).await? {
             now if now.record.nonce == stored.record.nonce
                 || (now.record.epoch, now.record.owner) == (fence.0, None) =>
             {
                 now
             }
-            _ => return Ok(false),
+            _ => return Ok(Deletion::Opened),
         },
         Err(error) => return Err(error),
     };
-    let mut record = Record { claim: rand::random(), ..sealed.record.clone() };
-    record.seal(fence);
-    mark_deleted(&mut record);
-    Ok(matches!(records::swap(node.bucket(), id, &sealed, record).await?, Swap::Done(_)))
+    record_deletion(node, id, &sealed, fence).await
 }
 
-/// Returns the databases that no record names or can ever name, with their manifests.
-async fn unnamed_databases(
-    node: &Node,
-    records: &Records,
-) -> Result<Vec<(RegionId, String, Option<VersionedManifest>)>, Error> {
-    let named: BTreeSet<&String> = records.values().flat_map(|stored| stored.record.databases()).collect();
-    let mut unnamed = Vec::new();
-    for (id, Versioned { record, .. }) in records {
-        let folder = Path::from(format!("{}/{id}", engine::FOLDER));
-        for path in node.bucket().list_with_delimiter(Some(&folder)).await?.common_prefixes {
-            let path = path.to_string();
-            // A database of the record's own epoch may be about to be entered.
-            let is_final = |(_, epoch): (RegionId, Epoch)| {
-                epoch.0 < record.epoch || (record.deleted && epoch.0 == record.epoch)
-            };
-            if !named.contains(&path) && engine::parse_path(&path).is_some_and(is_final) {
-                let manifest = node
-                    .within(STEP_TIMEOUT, "reading a manifest", node.engines.manifest(*id, &path))
-                    .await?;
-                unnamed.push((*id, path, manifest));
-            }
-        }
-    }
-    Ok(unnamed)
-}
-
-/// Returns the bytes of a database. With `delete`, releases its ancestors and deletes everything but its fences.
-async fn delete_database(
+async fn record_deletion(
     node: &Node,
     id: RegionId,
-    path: &str,
-    manifest: Option<&VersionedManifest>,
-    delete: bool,
-) -> Result<u64, Error> {
-    let objects: Vec<ObjectMeta> = node.bucket().list(Some(&path.into())).try_collect().await?;
-    let bytes = objects.iter().map(|object| object.size).sum();
-    if !delete {
-        return Ok(bytes);
-    }
-    for parent in manifest.iter().flat_map(|manifest| manifest.external_dbs()) {
-        if let Some(pin) = parent.final_checkpoint_id
-            && node.engines.manifest(id, &parent.path).await?.is_some()
-        {
-            node.engines
-                .admin(&parent.path)
-                .delete_checkpoint(pin)
-                .await
-                .map_err(|error| Error::from_engine(id, &error))?;
-        }
-    }
-    // The newest manifest goes last. An interrupted sweep must not leave an older one, with pins that were already released.
-    let mut paths: Vec<Path> =
-        objects.into_iter().filter(|object| object.size > 0).map(|object| object.location).collect();
-    paths.sort_by_key(|path| (path.extension() == Some("manifest"), path.clone()));
-    let newest = Vec::from_iter(paths.pop());
-    for paths in [paths, newest] {
-        node.bucket()
-            .delete_stream(stream::iter(paths).map(Ok).boxed())
-            .try_for_each(|_| async { Ok(()) })
-            .await?;
-    }
-    Ok(bytes)
+    sealed: &Versioned,
+    fence: Epoch,
+) -> Result<Deletion, Error> {
+    let mut record = Record { claim: rand::random(), ..sealed.record.clone() };
+    record.delete(fence);
+    Ok(
+        match unless_full(node, "writing a record", records::swap(node.bucket(), id, sealed, record)).await? {
+            Some(Swap::Done(_)) => Deletion::Recorded,
+            Some(Swap::Conflict(_)) => Deletion::Opened,
+            None => Deletion::Unrecorded(Box::new(sealed.clone())),
+        },
+    )
 }

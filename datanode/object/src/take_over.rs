@@ -20,6 +20,7 @@ use crate::open::{Attempt, acquire};
 use crate::record::{Availability, Piece, RangeChange, Record, RecordedRange, Source};
 use crate::records::{self, MAX_CONFLICTS, Swap, Versioned};
 use crate::region::{Claim, Region};
+use crate::served::Required;
 
 /// The time for which the taker of a split waits for the source's leader to hand off. It then flushes the source itself, which makes
 /// that leader reopen its database.
@@ -121,7 +122,13 @@ async fn take(node: &Node, request: &OpenRequest, part: &RegionPart, span: &Span
         None => records::load(node.bucket(), part.from).await?,
     };
     let (began, mut conflicts) = (Instant::now(), 0);
+    let required =
+        Required { served: request.source_served.filter(|_| !request.loss_accepted), has_range: true };
     while conflicts < MAX_CONFLICTS {
+        if let Some(newer) = required.check_record(node, part.from, &stored).await? {
+            (stored, own, conflicts) = (newer, None, conflicts + 1);
+            continue;
+        }
         let record = &stored.record;
         let found =
             record.locate(span, part.epoch).filter(|found| !found.is_incomplete || request.loss_accepted);
@@ -156,7 +163,7 @@ async fn take(node: &Node, request: &OpenRequest, part: &RegionPart, span: &Span
                 stored = records::load(node.bucket(), part.from).await?;
                 continue;
             }
-            None => match seal(node, &source, &stored, fence).await {
+            None => match seal(node, &source, &stored, fence, required).await {
                 Err(Error::Missing { .. }) if request.loss_accepted => Attempt::from_swap(
                     source.update(node.bucket(), &stored, |record| record.seal(fence)).await?,
                     None,
@@ -218,8 +225,10 @@ pub(crate) async fn seal(
     region: &Region,
     stored: &Versioned,
     fence: Epoch,
+    required: Required,
 ) -> Result<Attempt, Error> {
-    let attempt = acquire(node, region, stored, None, &|record: &mut Record| record.seal(fence)).await?;
+    let attempt =
+        acquire(node, region, (stored, None), required, &|record: &mut Record| record.seal(fence)).await?;
     if let Attempt::Done(claim) = &attempt {
         match flush(claim).await {
             Err(_) if !claim.is_open() => {

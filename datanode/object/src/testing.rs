@@ -48,6 +48,8 @@ pub enum Verdict {
     LoseAnswer,
     /// The request fails without an effect, as after HTTP status 409.
     Conflict,
+    /// The request fails without an effect, as on a full bucket.
+    Full,
 }
 
 type Hook = Arc<dyn Fn(Request) -> BoxFuture<'static, Verdict> + Send + Sync>;
@@ -117,6 +119,7 @@ impl FaultyStore {
         match verdict {
             Verdict::Pass => work.await,
             Verdict::Fail => Err(diagnosis::transient("the test failed this request")),
+            Verdict::Full => Err(diagnosis::full()),
             Verdict::LoseAnswer => {
                 work.await.and(Err(diagnosis::transient("the test dropped this response")))
             }

@@ -110,7 +110,10 @@ fn status(error: KeyValueError) -> Status {
             tracing::warn!(error = text, "rejected a put");
             Status::resource_exhausted(text)
         }
-        KeyValueError::Missing { .. } | KeyValueError::SourceMissing { .. } | KeyValueError::Storage(_) => {
+        KeyValueError::Missing { .. }
+        | KeyValueError::Behind(_)
+        | KeyValueError::SourceMissing { .. }
+        | KeyValueError::Storage(_) => {
             tracing::error!(error = text, "storage operation failed");
             Status::internal(text)
         }

@@ -1,5 +1,6 @@
 //! `datanode run --storage`: the settings of a bucket, and the `KeyValue` service over it.
 
+mod backups;
 mod commands;
 
 use std::sync::Arc;
@@ -18,8 +19,15 @@ use super::flags::Reader;
 pub use commands::StorageCommand;
 
 /// The settings that have no effect without `--storage`.
-const BUCKET_ONLY_SETTINGS: [&str; 6] =
-    ["storage-endpoint", "storage-region", "commit-interval", "cache", "write-buffer", "gc-delay"];
+const BUCKET_ONLY_SETTINGS: [&str; 7] = [
+    "storage-endpoint",
+    "storage-region",
+    "commit-budget",
+    "commit-interval",
+    "cache",
+    "write-buffer",
+    "gc-delay",
+];
 
 /// The bucket's location, and the options of the storage engine.
 pub struct BucketSettings {
@@ -50,6 +58,10 @@ impl BucketSettings {
                 .filter(|it| *it <= Options::MAX_COMMIT_INTERVAL)
                 .ok_or_else(|| "must be at most 500ms".to_owned())
         });
+        let commit_budget = reader.get("commit-budget", |text| {
+            let budget = text.trim().parse().ok().filter(|budget| (1..=1_000_000).contains(budget));
+            budget.ok_or_else(|| "must be a number of commits a second, from 1 to 1000000".to_owned())
+        });
         let cache = reader.get("cache", |text| {
             Some(value::bytes(text)?)
                 .filter(|bytes| *bytes >= 1 << 20)
@@ -66,7 +78,11 @@ impl BucketSettings {
                 .ok_or_else(|| "must be from 3s to 7d".to_owned())
         });
         let mut options = Options::default();
-        (options.commit_interval, options.cache_bytes) = (commit_interval?, cache?);
+        let has_interval = reader.is_given("commit-interval");
+        options.commit_interval = if has_interval { commit_interval? } else { Duration::ZERO };
+        options.commit_budget =
+            Some(commit_budget?).filter(|_| !has_interval || reader.is_given("commit-budget"));
+        options.cache_bytes = cache?;
         (options.write_buffer_bytes, options.gc_delay) = (write_buffer?, gc_delay?);
         Some(BucketSettings { location: location?, options })
     }

@@ -222,7 +222,11 @@ impl Keyspace {
         let Err(error) = self.router.call(key, self.timeout, send).await else { return Ok(()) };
         let mut failure = self.failure(self.router.locate(key), &error).await;
         let rejections = [Code::ResourceExhausted, Code::InvalidArgument, Code::Unimplemented];
-        if matches!(error, CallError::Failed(status) if !rejections.contains(&status.code())) {
+        // UNAVAILABLE can also come from a broken connection, so only the datanode's message settles it.
+        let is_refusal = |status: &Status| {
+            rejections.contains(&status.code()) || status.message().starts_with("nothing was written")
+        };
+        if matches!(error, CallError::Failed(status) if !is_refusal(&status)) {
             let (name, key) = (quote(self.router.name()), quote(&format_key(key)));
             let command = self.metasrv.with_flags(&format!("datanode get --keyspace {name} {key}"));
             failure.why.push_str(&format!("\nThe write may have been applied. To check, run: {command}"));

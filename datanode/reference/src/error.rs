@@ -64,6 +64,9 @@ pub enum KeyValueError {
         /// Description of the missing or damaged file.
         why: String,
     },
+    /// The directory lacks a state that a region has served.
+    #[error("{0}")]
+    Behind(String),
     /// The copy of a split or merge does not fit on the disk. Nothing was written.
     #[error(
         "copying the keys of region {from} needs {bytes} bytes and a reserve of {reserve}, but {path} has {free} bytes free. Free some \

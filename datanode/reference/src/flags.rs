@@ -55,11 +55,18 @@ const SETTINGS: &[Setting] = &[
     ),
     setting("storage-region", "NAME", None, "The bucket's AWS region [default: AWS_REGION, or us-east-1]"),
     setting(
+        "commit-budget",
+        "N",
+        Some("40"),
+        "With --storage: how many batches of writes all regions together send to the bucket in a second, on \
+         average. A write waits for it for at most 500ms. The default does not apply with --commit-interval",
+    ),
+    setting(
         "commit-interval",
         "DURATION",
-        Some("100ms"),
-        "With --storage: how often, on average, a busy region sends a batch of writes to the bucket. At most \
-         500ms",
+        None,
+        "With --storage: how often, on average, one busy region sends a batch of writes to the bucket. At most \
+         500ms [default: as often as --commit-budget allows]",
     ),
     setting(
         "cache",

@@ -6,7 +6,7 @@
 //!
 //! The probe fails during an outage of the storage. A restart does not fix that either, so a liveness probe
 //! should pass `--live`. With `--ready` the probe also fails until the datanode's first followers are warm, so
-//! that a rolling restart waits for them.
+//! that a rolling restart waits for them, and while the datanode has another storage than its regions.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -41,8 +41,8 @@ pub struct HealthOptions {
     #[arg(long)]
     live: bool,
     /// Also fail while the datanode is still loading the followers (read-only copies of regions) that it was
-    /// assigned at startup. Use this for a readiness probe, so that a rolling restart waits for those
-    /// followers
+    /// assigned at startup, or if it came back with another storage. Use this for a readiness probe, so that a
+    /// rolling restart waits for those followers, and stops at a mistyped storage
     #[arg(long)]
     ready: bool,
     #[command(flatten)]
@@ -82,6 +82,10 @@ pub async fn probe(options: &HealthOptions) -> Result<String, String> {
         Ok(Ok((_, status))) if !options.live && !status.storage_outage.is_empty() => {
             Err(format!("{addr} cannot read or write its regions: {}", status.storage_outage))
         }
+        Ok(Ok((_, status))) if options.ready && status.storage_changed => Err(format!(
+            "{addr} has another storage than before, and regions are left on the former one. Check --storage or \
+             --shared. `metactl status` names both storages"
+        )),
         Ok(Ok((_, status))) if options.ready && status.warming_up => Err(format!(
             "{addr} is warming up: {} of {} followers loaded. The datanode is ready once metasrv has \
              assigned its followers and they have loaded, or after --warm-up-limit",

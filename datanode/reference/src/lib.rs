@@ -109,7 +109,7 @@ enum Command {
     /// Print the keys and values of a keyspace
     #[command(after_help = "Example:\n  datanode scan --keyspace users --prefix a --limit 10")]
     Scan(client::ScanOptions),
-    /// Check a bucket, or free the space of dropped regions
+    /// Check, back up or restore a bucket, or free the space of dropped regions
     #[cfg(feature = "object")]
     #[command(subcommand)]
     #[command(after_help = "Example:\n  datanode storage check --storage s3://my-bucket/regions")]
@@ -303,6 +303,10 @@ async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(),
         },
         None => open_directory(&settings, &directory, &client)?,
     };
+    if let Some(catalog) = regions.abilities().catalog {
+        // A datanode with an empty --data would otherwise join the new installation that replaces an erased one.
+        client.expect_installation(catalog.installation().await.map_err(|error| error.message)?);
+    }
     let mut options = HeartbeatTaskOptions::new(client.clone(), settings.advertise_addr, regions.clone());
     options.interval = settings.heartbeat_interval;
     options.info = NodeInfo { zone: settings.zone, weight: settings.weight, ..describe_this_process() };
@@ -327,7 +331,7 @@ async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(),
         .add_service(health_service)
         .add_service(reflection_service()?);
     let mut server = port::serve(router, listener, settings.port_tls, port::wait_for_shutdown(closed));
-    let remember = remember_installation(&client, &directory);
+    let remember = remember_installation(&task, &client, &directory);
     tokio::pin!(remember);
     let mut remembered = false;
 
@@ -432,13 +436,16 @@ fn open_storage(shared: Option<PathBuf>, directory: &DataDirectory) -> Result<St
 
 /// Waits for metasrv's installation id and stores it in the data directory. Later starts refuse any other
 /// installation.
-async fn remember_installation(client: &MetaClient, directory: &DataDirectory) -> std::io::Result<()> {
-    loop {
-        match client.installation() {
-            0 => tokio::time::sleep(INSTALLATION_POLL_INTERVAL).await,
-            installation => return directory.remember(installation),
-        }
+async fn remember_installation(
+    task: &HeartbeatTask,
+    client: &MetaClient,
+    directory: &DataDirectory,
+) -> std::io::Result<()> {
+    // Until metasrv has accepted the datanode, the id may be that of a mistyped storage.
+    while task.responses() == 0 || client.installation() == 0 {
+        tokio::time::sleep(INSTALLATION_POLL_INTERVAL).await;
     }
+    directory.remember(client.installation())
 }
 
 fn describe_this_process() -> NodeInfo {

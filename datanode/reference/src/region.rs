@@ -30,7 +30,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use datanode::fencing::{Pauses, Point};
-use datanode::{BootTime, Clock as _, Epoch, KeyRange, NotWritable, RegionId, SystemClock, WriteGuard};
+use datanode::{
+    BootTime, Clock as _, Epoch, KeyRange, NotWritable, RegionId, Served, SystemClock, WriteGuard,
+};
 use metasrv_core::guard::{self, Rule};
 
 use super::content::{RegionContent, ScannedPage};
@@ -66,6 +68,8 @@ pub struct RegionStore {
     content: RwLock<RegionContent>,
     /// Copy of the content's size, so that heartbeats need not wait for the content lock.
     bytes: AtomicU64,
+    /// The last state that this store has confirmed as a writer. It has its own lock for the same reason.
+    served: Mutex<Option<Served>>,
     /// Number of reads from the beginning of the segments. The stores of a process share this counter.
     loads: Arc<AtomicU64>,
     /// Points at which the fencing contract test can hold a request.
@@ -131,6 +135,7 @@ impl RegionStore {
             log: Mutex::default(),
             content: RwLock::default(),
             bytes: AtomicU64::new(0),
+            served: Mutex::default(),
             loads: Arc::default(),
             pauses: Pauses::default(),
             free_space: take_over::free_space,
@@ -147,20 +152,62 @@ impl RegionStore {
     ///
     /// # Errors
     /// [`KeyValueError::Fenced`] if a higher epoch is claimed, or another node has claimed this one.
-    /// [`KeyValueError::Missing`] if files are lost.
-    pub fn lead(&self, epoch: Epoch) -> Result<(), KeyValueError> {
+    /// [`KeyValueError::Missing`] if files are lost. [`KeyValueError::Behind`] if they lack the state `served`.
+    pub fn lead_from(&self, epoch: Epoch, served: Option<Served>) -> Result<(), KeyValueError> {
         self.lead_with(epoch, |log| {
             self.check_present()?;
+            if served.is_some() {
+                // Avoids a claim in a storage that is certainly behind.
+                self.check_served(served, Served::new(self.newest_epoch()?, u64::MAX))?;
+            }
             self.claim(epoch)?;
-            self.read_before(log, epoch)
+            self.read_before(log, epoch)?;
+            // The seal would hide the older state from the next opener.
+            let found = log.unsealed.as_ref().map(|batch| state_of(&batch.read, batch.position));
+            self.check_served(served, found.unwrap_or_default()).inspect_err(|_| log.unsealed = None)
         })
     }
 
-    /// Like [`RegionStore::lead`], but continues with the surviving data if files are missing. An intact
+    /// Like [`RegionStore::lead_from`], without a served state.
+    #[cfg(test)]
+    pub fn lead(&self, epoch: Epoch) -> Result<(), KeyValueError> {
+        self.lead_from(epoch, None)
+    }
+
+    fn check_served(&self, served: Option<Served>, stored: Served) -> Result<(), KeyValueError> {
+        let Some(served) = served.filter(|served| served.is_missing_from(stored)) else { return Ok(()) };
+        let (region, folder) = (self.region, self.segments.folder().display());
+        Err(KeyValueError::Behind(match stored.epoch {
+            Epoch(0) => {
+                format!("region {region} has served under epoch {}, but {folder} has no data", served.epoch)
+            }
+            epoch if epoch < served.epoch => {
+                format!(
+                    "region {region} has served under epoch {}, but {folder} ends at epoch {epoch}",
+                    served.epoch
+                )
+            }
+            _ => format!(
+                "region {region} has acknowledged write {}, but {folder} ends at write {}",
+                served.position, stored.position
+            ),
+        }))
+    }
+
+    /// Returns the last state that this store has confirmed as a writer, without blocking.
+    pub fn served(&self) -> Option<Served> {
+        *self.served.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn note_served(&self, epoch: Epoch, position: u64) {
+        *self.served.lock().unwrap_or_else(PoisonError::into_inner) = Some(Served::new(epoch, position));
+    }
+
+    /// Like [`RegionStore::lead_from`], but continues with the surviving data if files are missing. An intact
     /// region loses nothing.
     ///
     /// # Errors
-    /// As for [`RegionStore::lead`].
+    /// As for [`RegionStore::lead_from`].
     pub fn lead_accepting_loss(&self, epoch: Epoch) -> Result<(), KeyValueError> {
         self.lead_with(epoch, |log| {
             self.claim(epoch)?;
@@ -258,6 +305,7 @@ impl RegionStore {
         self.apply_batch(log, batch);
         self.marker.record_epoch(epoch).map_err(storage_error)?;
         log.writer = Some(Writer { epoch, segment, end, confirmed: (end, log.position) });
+        self.note_served(epoch, log.position);
         Ok(())
     }
 
@@ -290,7 +338,7 @@ impl RegionStore {
         Ok((log.position, is_whole))
     }
 
-    /// Stops accepting writes until the next [`RegionStore::lead`]. Returns the position of the last put.
+    /// Stops accepting writes until the next [`RegionStore::lead_from`]. Returns the position of the last put.
     pub fn stop_writing(&self) -> u64 {
         let mut log = self.log();
         log.writer = None;
@@ -449,6 +497,7 @@ impl RegionStore {
         let why = match self.segments.newest_epoch() {
             Ok(newest) if newest == epoch => {
                 log.writer.iter_mut().for_each(|writer| writer.confirmed = (writer.end, log.position));
+                self.note_served(epoch, log.position);
                 return Ok(());
             }
             Ok(newest) if newest > epoch => {
@@ -508,6 +557,11 @@ impl RegionStore {
     fn content(&self) -> RwLockReadGuard<'_, RegionContent> {
         self.content.read().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Returns the state at the end of the segments that were read.
+fn state_of(read: &[(Epoch, u64)], position: u64) -> Served {
+    Served::new(read.last().map_or(Epoch(0), |(epoch, _)| *epoch), position)
 }
 
 fn check_epoch(offered: Epoch, stored: Epoch) -> Result<(), KeyValueError> {

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use datanode::{
-    Abilities, BootTime, Clock as _, Epoch, FollowOutcome, Following, Halves, KeyRange, NotWritable, OpenAs,
-    OpenOptions, OpenRequest, Position, Recovery, RegionError, RegionId, RegionRole, RegionServer,
-    RegionSizes, RegionStat, Storage, StorageCheck, StoredRegion, SystemClock, TakeOverCheck,
-    TakeOverProposal, WriteGuard,
+    Abilities, BootTime, Catalog, Clock as _, Epoch, FollowOutcome, Following, Halves, KeyRange, NotWritable,
+    OpenAs, OpenOptions, OpenRequest, Position, Progress, Recovery, RegionError, RegionId, RegionRole,
+    RegionServer, RegionSizes, RegionStat, Served, Storage, StorageCheck, StoredRegion, SystemClock,
+    TakeOverCheck, TakeOverProposal, WriteGuard,
 };
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 
@@ -244,10 +244,12 @@ impl Regions {
         threads: &Arc<Semaphore>,
         region: RegionId,
         options: OpenOptions,
+        served: Option<Served>,
     ) -> Result<(), RegionError> {
         let files = Arc::clone(&self.files);
-        let store =
-            run_blocking(threads, move || files.open(region, options)).await.map_err(to_region_error)?;
+        let store = run_blocking(threads, move || files.open(region, options, served))
+            .await
+            .map_err(to_region_error)?;
         let is_copy = options.kind == OpenAs::Candidate;
         let create = || Region {
             store,
@@ -280,7 +282,12 @@ async fn run_blocking<T: Send + 'static>(
 
 impl RegionStores {
     /// Opens the region's store as a leader or a candidate, according to `options`.
-    fn open(&self, region: RegionId, options: OpenOptions) -> Result<Arc<RegionStore>, KeyValueError> {
+    fn open(
+        &self,
+        region: RegionId,
+        options: OpenOptions,
+        served: Option<Served>,
+    ) -> Result<Arc<RegionStore>, KeyValueError> {
         self.storage.verify_identity().map_err(storage_error)?;
         if options.kind == OpenAs::Leader {
             self.bind_installation()?;
@@ -291,7 +298,7 @@ impl RegionStores {
                 store.lead_accepting_loss(options.epoch)?;
                 self.accepted().remove(&region);
             }
-            OpenAs::Leader => store.lead(options.epoch)?,
+            OpenAs::Leader => store.lead_from(options.epoch, served)?,
             OpenAs::Candidate => store.open_read_only(options.epoch)?,
         }
         Ok(store)
@@ -332,6 +339,7 @@ impl RegionStores {
 fn to_region_error(error: KeyValueError) -> RegionError {
     let storage_epoch = match &error {
         KeyValueError::Fenced { stored, .. } => Some(*stored),
+        KeyValueError::Behind(finding) => return RegionError::behind(finding),
         _ => None,
     };
     RegionError { message: error.to_string(), storage_epoch }
@@ -340,12 +348,12 @@ fn to_region_error(error: KeyValueError) -> RegionError {
 #[async_trait]
 impl RegionServer for Regions {
     async fn open(&self, region: RegionId, options: OpenOptions) -> Result<(), RegionError> {
-        self.open_on(&self.open_permits, region, options).await
+        self.open_on(&self.open_permits, region, options, None).await
     }
 
     async fn upgrade(&self, region: RegionId, epoch: Epoch) -> Result<(), RegionError> {
         // The region has no writer during an upgrade, so do not queue behind opens whose files hang.
-        self.open_on(&self.io_permits, region, OpenOptions::leader(epoch)).await
+        self.open_on(&self.io_permits, region, OpenOptions::leader(epoch), None).await
     }
 
     async fn accept_loss(&self, region: RegionId, epoch: Epoch) -> Result<(), RegionError> {
@@ -399,6 +407,10 @@ impl RegionServer for Regions {
         // A migrating region has no writer meanwhile, so it does not queue behind opens whose files hang.
         let threads = if request.is_upgrade { &self.io_permits } else { &self.open_permits };
         let source = request.take_over.as_ref().map(|part| self.files.store(part.from));
+        if let Some(range) = request.range.clone().filter(|_| !request.is_upgrade) {
+            let store = self.files.store(id);
+            run_blocking(threads, move || store.check_range(epoch, &range)).await.map_err(to_region_error)?;
+        }
         if request.loss_accepted {
             if let Some(source) = source.clone() {
                 let (files, request) = (Arc::clone(&self.files), request.clone());
@@ -410,7 +422,7 @@ impl RegionServer for Regions {
             }
             self.accept_loss(id, epoch).await?;
         }
-        self.open_on(threads, id, OpenOptions::leader(epoch)).await?;
+        self.open_on(threads, id, OpenOptions::leader(epoch), request.served).await?;
         if request.range.is_none() {
             return Ok(());
         }
@@ -423,6 +435,9 @@ impl RegionServer for Regions {
     fn abilities(&self) -> Abilities<'_> {
         let abilities = Abilities::default()
             .with_recovery(self)
+            .with_catalog(self)
+            .with_progress(self)
+            .with_storage_origin(self.files.storage.origin())
             .with_take_over_check(self)
             .with_sizes(self)
             .with_following(self)
@@ -504,6 +519,40 @@ impl Recovery for Regions {
             listing::stored_regions(files.storage.path(), after, limit).map_err(storage_error)
         };
         run_blocking(&self.open_permits, list).await.map_err(to_region_error)
+    }
+}
+
+#[async_trait]
+impl Catalog for Regions {
+    async fn installation(&self) -> Result<u64, RegionError> {
+        let files = Arc::clone(&self.files);
+        self.on_thread(move || files.storage.installation().map_err(storage_error))
+            .await
+            .map_err(to_region_error)
+    }
+
+    async fn entries(&self) -> Result<Vec<String>, RegionError> {
+        let files = Arc::clone(&self.files);
+        let list = move || files.verify().and_then(|()| files.storage.catalog().map_err(storage_error));
+        run_blocking(&self.open_permits, list).await.map_err(to_region_error)
+    }
+
+    async fn add_entry(&self, _: u64, entry: &str) -> Result<(), RegionError> {
+        let (files, entry) = (Arc::clone(&self.files), entry.to_owned());
+        let add = move || {
+            files.storage.check_identity().map_err(storage_error)?;
+            files.bind_installation()?;
+            files.storage.add_to_catalog(&entry).map_err(storage_error)
+        };
+        self.on_thread(add).await.map_err(to_region_error)
+    }
+}
+
+impl Progress for Regions {
+    fn served(&self) -> Vec<(RegionId, Served)> {
+        let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
+        let led = open.iter().filter(|(_, region)| !region.is_copy.load(Ordering::Relaxed));
+        led.filter_map(|(id, region)| Some((*id, region.store.served()?))).collect()
     }
 }
 

@@ -240,6 +240,7 @@ impl KeyValue for KeyValueService {
             followers_warm: count(followers.iter().filter(|copy| copy.state == FollowerState::Warm).count()),
             warming_up: !self.keeper.is_warmed_up() && self.started.elapsed() < self.warm_up_limit,
             region_loads: self.regions.loads(),
+            storage_changed: self.keeper.is_storage_changed(),
         }))
     }
 }

@@ -7,6 +7,7 @@
 //! | `REGION/` | The segments of a region. |
 //! | `led/REGION` | The epoch of the region's latest leader; see `marker.rs`. |
 //! | `ranges/REGION` | The key ranges that the region has had; see `range_log.rs`. |
+//! | `catalog/ENTRY` | An empty file for each entry of the [catalog](datanode::Catalog). |
 //! | `checks/NODE` | The file that a datanode's storage check writes; see `check_file.rs`. |
 //!
 //! A copy of the directory is a different storage, because writes to one are missing in the other. A copy is
@@ -22,13 +23,13 @@ use std::io::{Error, ErrorKind, Result, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use datanode::{DataDirectory, Storage, StorageId, is_local};
-
-/// Name of the file that holds the storage id.
-const IDENTITY_FILE: &str = "storage";
+use datanode::{DataDirectory, Storage, StorageId, StorageOrigin, is_local};
 
 /// Name of the file that holds the id of the owning metasrv installation.
 const INSTALLATION_FILE: &str = "installation";
+
+/// Name of the folder that holds the catalog.
+const CATALOG_FOLDER: &str = "catalog";
 
 /// A directory of regions whose storage id has been read.
 #[derive(Clone, Debug)]
@@ -36,6 +37,7 @@ pub struct StorageDirectory {
     path: PathBuf,
     id: String,
     instance: Option<String>,
+    origin: StorageOrigin,
 }
 
 impl StorageDirectory {
@@ -64,15 +66,13 @@ impl StorageDirectory {
             Some(known) => known,
             None => StorageId::open(path)?,
         };
-        if let Some(original) = copy_of {
+        if let Some(original) = &copy_of {
             tracing::warn!(
                 path = %path.display(),
                 storage = id,
                 original,
                 "this directory was copied, so it lacks later writes to the original and counts as a \
-                 different storage. If the original is no longer used, give the copy its id and restart \
-                 its datanodes: echo {original} > {}",
-                path.join(IDENTITY_FILE).display()
+                 different storage. If the original is no longer used, adopt the copy with `metactl recover`"
             );
         } else if let Some((last, _)) = used.filter(|(last, _)| *last != id) {
             tracing::warn!(
@@ -84,7 +84,9 @@ impl StorageDirectory {
             );
         }
         data.remember_storage(&id, &mount_point(path))?;
-        Ok(StorageDirectory { path: path.to_owned(), id, instance })
+        let mut origin = StorageOrigin::new(path.display().to_string());
+        origin.copy_of = copy_of;
+        Ok(StorageDirectory { path: path.to_owned(), id, instance, origin })
     }
 
     /// Checks that the directory still has the storage id that it had at startup. If the file system was
@@ -94,6 +96,15 @@ impl StorageDirectory {
     /// The id has changed, is missing, or cannot be read.
     pub fn verify_identity(&self) -> Result<()> {
         super::io_hooks::before("read the storage id", &self.path)?;
+        self.check_identity()
+    }
+
+    /// Like [`StorageDirectory::verify_identity`], for work that runs beside an open. An interceptor needs the file
+    /// operations of an open in a fixed order, so it does not see this one.
+    ///
+    /// # Errors
+    /// As for [`StorageDirectory::verify_identity`].
+    pub fn check_identity(&self) -> Result<()> {
         let found = read_identity(&self.path)?.map(|found| found.id);
         if found.as_ref() == Some(&self.id) {
             return Ok(());
@@ -128,13 +139,52 @@ impl StorageDirectory {
         }
         let why = format!(
             "{} holds regions of installation {}, but this datanode belongs to installation {wanted}. Give \
-             each installation its own --shared directory. To adopt the regions of an installation that no \
-             longer exists, delete {}",
+             each installation its own --shared directory. If metasrv has lost its store, empty it and run \
+             `metactl recover`",
             self.path.display(),
-            found.trim(),
-            file.display()
+            found.trim()
         );
         Err(Error::new(ErrorKind::InvalidData, why))
+    }
+
+    /// Returns the installation that owns the storage, or 0 if there is none yet.
+    ///
+    /// # Errors
+    /// The binding cannot be read, or is damaged.
+    pub fn installation(&self) -> Result<u64> {
+        let file = self.path.join(INSTALLATION_FILE);
+        match std::fs::read_to_string(&file) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(0),
+            text => u64::from_str_radix(text?.trim(), 16)
+                .map_err(|_| Error::new(ErrorKind::InvalidData, format!("{} is damaged", file.display()))),
+        }
+    }
+
+    /// Returns the entries of the catalog.
+    ///
+    /// # Errors
+    /// The folder cannot be listed.
+    pub fn catalog(&self) -> Result<Vec<String>> {
+        match std::fs::read_dir(self.path.join(CATALOG_FOLDER)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+            files => files?.map(|file| Ok(file?.file_name().to_string_lossy().into_owned())).collect(),
+        }
+    }
+
+    /// Adds an entry to the catalog durably.
+    ///
+    /// # Errors
+    /// The file cannot be created or synced.
+    pub fn add_to_catalog(&self, entry: &str) -> Result<()> {
+        let folder = self.path.join(CATALOG_FOLDER);
+        std::fs::create_dir_all(&folder)?;
+        let file = File::options().create(true).append(true).open(folder.join(entry))?;
+        [file, File::open(folder)?, File::open(&self.path)?].iter().try_for_each(File::sync_all)
+    }
+
+    /// Returns where the storage is, and whether it is a copy.
+    pub fn origin(&self) -> &StorageOrigin {
+        &self.origin
     }
 
     /// Returns the directory that holds the regions' files.
@@ -255,7 +305,7 @@ mod tests {
         storage.bind_installation(0xfeed).unwrap();
         storage.bind_installation(0xfeed).unwrap();
         let refused = storage.bind_installation(0xbeef).unwrap_err().to_string();
-        assert!(refused.contains("000000000000feed") && refused.contains("delete"), "{refused}");
+        assert!(refused.contains("000000000000feed") && refused.contains("metactl recover"), "{refused}");
     }
 
     /// Checks that a copied storage gets a different, stable id until an operator writes the original id into
@@ -266,14 +316,14 @@ mod tests {
         let [original, copy, moved] = ["a", "b", "c"].map(|name| place.path().join(name));
         let made = make(&original).unwrap();
         std::fs::create_dir(&copy).unwrap();
-        std::fs::copy(original.join(IDENTITY_FILE), copy.join(IDENTITY_FILE)).unwrap();
+        std::fs::copy(original.join("storage"), copy.join("storage")).unwrap();
         let found = read_identity(&copy).unwrap().unwrap();
         assert_eq!(read_identity(&copy).unwrap().as_ref(), Some(&found));
         assert_eq!(found.copy_of.as_ref(), Some(&made.id));
         assert!(found.id != made.id && found.id.len() == 32, "{found:?}");
         std::fs::rename(&original, &moved).unwrap();
         assert_eq!(read_identity(&moved).unwrap().as_ref(), Some(&made));
-        std::fs::write(copy.join(IDENTITY_FILE), format!("{}\n", made.id)).unwrap();
+        std::fs::write(copy.join("storage"), format!("{}\n", made.id)).unwrap();
         assert_eq!(read_identity(&copy).unwrap(), Some(made));
     }
 

@@ -59,6 +59,11 @@ impl Keyspace {
         self.router.locate(key.as_bytes()).unwrap_or_else(|| panic!("{key} has no route"))
     }
 
+    /// The router of the keyspace.
+    pub fn router(&self) -> &Router {
+        &self.router
+    }
+
     /// A client of the route's datanode.
     pub fn datanode(&self, route: &Route) -> KeyValueClient<Channel> {
         let addr = self.addresses.get(&route.node_id).map_or(&*route.node_addr, String::as_str);
@@ -97,12 +102,20 @@ impl Keyspace {
     /// # Errors
     /// No datanode answered.
     pub async fn get(&self, key: &str) -> Result<Option<Vec<u8>>, String> {
+        self.get_within(key, CALL_TIMEOUT).await
+    }
+
+    /// The same with another time limit.
+    ///
+    /// # Errors
+    /// No datanode answered within `limit`.
+    pub async fn get_within(&self, key: &str, limit: Duration) -> Result<Option<Vec<u8>>, String> {
         let send = async |route: Route| {
             self.datanode(&route)
                 .get(GetRequest { region_id: route.region_id, key: key.into(), max_age_ms: None })
                 .await
         };
-        let answer = self.router.call_idempotent(key.as_bytes(), CALL_TIMEOUT, send).await;
+        let answer = self.router.call_idempotent(key.as_bytes(), limit, send).await;
         answer.map(|answer| answer.into_inner().value).map_err(|error| format!("get {key}: {error}"))
     }
 }

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use datanode_object::Location;
-use datanode_object::object_store::ClientOptions;
 use datanode_object::object_store::aws::{AwsAuthorizer, AwsCredential};
 use datanode_object::object_store::client::{HttpConnector as _, HttpRequestBody, ReqwestConnector};
-use futures_util::TryStreamExt as _;
+use datanode_object::object_store::{ClientOptions, ObjectStoreExt as _};
+use futures_util::{StreamExt as _, TryStreamExt as _};
 
 use crate::binaries::target_directory;
 use crate::ports::free_port;
@@ -38,7 +38,7 @@ fn program(name: &str) -> PathBuf {
 /// # Errors
 /// A server is missing. The message names the command that installs it.
 pub fn check_installed() -> Result<(), String> {
-    let is_installed = program("minio").exists() && program("garage").exists();
+    let is_installed = ["minio", "garage", "weed"].into_iter().all(|name| program(name).exists());
     is_installed.then_some(()).ok_or_else(|| "no S3 server is installed; run `make s3`".to_owned())
 }
 
@@ -158,6 +158,76 @@ impl S3Server {
     pub async fn stored_bytes(&self, prefix: &str) -> u64 {
         let store = location(&self.endpoint(), prefix).store().expect("a client");
         store.list(None).try_fold(0, async |sum, object| Ok(sum + object.size)).await.expect("a listing")
+    }
+}
+
+/// Replaces the objects below the prefix `to` with those below `from`. With an unused `from`, only deletes.
+pub async fn replace_prefix(endpoint: &str, from: &str, to: &str) {
+    let [from, to] = [from, to].map(|prefix| location(endpoint, prefix).store().expect("a client"));
+    let old = to.list(None).map_ok(|object| object.location).boxed();
+    to.delete_stream(old).try_collect::<Vec<_>>().await.expect("the objects are deleted");
+    let copy = async |object: datanode_object::object_store::ObjectMeta| {
+        to.put(&object.location, from.get(&object.location).await?.bytes().await?.into()).await.map(drop)
+    };
+    from.list(None).try_for_each_concurrent(16, copy).await.expect("the objects are copied");
+}
+
+/// A SeaweedFS server with an empty bucket, which syncs each write. It is killed on drop.
+pub struct SeaweedFs {
+    /// The URL of its S3 gateway.
+    pub endpoint: String,
+    process: Option<Process>,
+    /// The files that the server creates outside its directory.
+    sockets: Vec<String>,
+}
+
+impl SeaweedFs {
+    /// Starts a server on the loopback address, with its files below `directory`.
+    pub async fn start(directory: &Path) -> SeaweedFs {
+        let keys = serde_json::json!([{ "accessKey": ACCESS_KEY, "secretKey": SECRET_KEY }]);
+        let identity = serde_json::json!({ "name": "test", "credentials": keys, "actions": ["Admin", "Read", "Write", "List"] });
+        let identities = serde_json::json!({ "identities": [identity] }).to_string();
+        std::fs::write(directory.join("s3.json"), identities).expect("the directory is writable");
+        let ports = ["master", "volume", "filer", "s3"].map(|part| (part, free_port(), free_port()));
+        let mut line = "server -dir=. -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false -master.peers=none \
+            -master.volumeSizeLimitMB=64 -volume.max=32 -volume.minFreeSpace=64MiB -filer.localSocket=filer.sock \
+            -s3 -s3.port.iceberg=0 -s3.config=s3.json -s3.localSocket=s3.sock"
+            .to_owned();
+        line.extend(ports.map(|(part, http, grpc)| format!(" -{part}.port={http} -{part}.port.grpc={grpc}")));
+        let server = SeaweedFs {
+            endpoint: format!("http://127.0.0.1:{}", ports[3].1),
+            process: Some(Process::start("seaweedfs", &program("weed"), line.split(' '), directory)),
+            sockets: ports.map(|(part, _, grpc)| format!("/tmp/seaweedfs-{part}-grpc-{grpc}.sock")).into(),
+        };
+        eventually(START_TIMEOUT, "SeaweedFS listens", async || {
+            std::net::TcpStream::connect(("127.0.0.1", ports[3].1))
+        })
+        .await;
+        let script = format!(
+            "s3.bucket.create -name {BUCKET}\nfs.configure -locationPrefix=/buckets/{BUCKET}/ -fsync -apply\n"
+        );
+        std::fs::write(directory.join("setup"), script).expect("the directory is writable");
+        eventually(START_TIMEOUT, "SeaweedFS syncs its bucket", async || {
+            let mut shell = tokio::process::Command::new(program("weed"));
+            shell
+                .args(["shell", &format!("-master=127.0.0.1:{}.{}", ports[0].1, ports[0].2)])
+                .current_dir(directory);
+            let script = std::fs::File::open(directory.join("setup")).map_err(|error| error.to_string())?;
+            let output = shell.env("HOME", directory).stdin(script).kill_on_drop(true).output().await;
+            let printed =
+                String::from_utf8_lossy(&output.map_err(|error| error.to_string())?.stdout).replace(' ', "");
+            if printed.contains("\"fsync\":true") { Ok(()) } else { Err(printed) }
+        })
+        .await;
+        server
+    }
+}
+
+impl Drop for SeaweedFs {
+    fn drop(&mut self) {
+        self.process.take().into_iter().for_each(Process::kill);
+        // A socket is missing if the server did not start.
+        self.sockets.iter().for_each(|socket| drop(std::fs::remove_file(socket)));
     }
 }
 

@@ -69,6 +69,36 @@ async fn a_busy_region_commits_once_in_each_interval() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_budget_limits_all_regions_together_and_delays_no_lone_writer() {
+    let mut world = World::new();
+    (world.options.commit_budget, world.options.commit_interval) = (Some(40), Duration::ZERO);
+    let a = world.process().await;
+    for region in 1..=30 {
+        a.open(region, 1, "", "").await;
+        a.put(region, 1, "k", "v").await;
+    }
+    a.store.set_delay(TRIP);
+    let commits_in_10_s = async |regions: u64| {
+        sleep(Duration::from_secs(5)).await;
+        let (began, a) = (Instant::now(), &a);
+        let write = async |region| {
+            let mut commits = 0;
+            while began.elapsed() < Duration::from_secs(10) {
+                a.put(region, 1, "k", "v").await;
+                commits += 1;
+            }
+            commits
+        };
+        join_all((1..=regions).map(write)).await.into_iter().sum::<u32>()
+    };
+    assert!(commits_in_10_s(1).await >= 320, "one trip for each put");
+    let commits = commits_in_10_s(12).await;
+    assert!((400..=460).contains(&commits), "{commits}");
+    let commits = commits_in_10_s(30).await;
+    assert!((520..=650).contains(&commits), "no region waits for over 500 ms: {commits}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_open_after_a_close_and_reads() {
     for (count, bytes) in [(100, 10), LARGE] {
         let world = World::new();

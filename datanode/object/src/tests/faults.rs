@@ -129,10 +129,11 @@ async fn a_closed_engine_is_reopened_under_the_same_epoch() {
 #[tokio::test(start_paused = true)]
 async fn lost_objects_stop_a_region_until_the_loss_is_accepted() {
     let first_log_after_the_flush = "00000000000000000003.sst";
+    let all = pairs([("ada", "1"), ("bob", "1"), ("eve", "1"), ("joe", "1")]);
     let cases = [
-        ("db", "/manifest/", pairs([])),
-        ("regions", "", pairs([])),
-        ("db", first_log_after_the_flush, pairs([("ada", "1")])),
+        ("db", "/manifest/", all.clone()),
+        ("regions", "", all),
+        ("db", first_log_after_the_flush, pairs([("ada", "1"), ("eve", "1"), ("joe", "1")])),
     ];
     for (prefix, lost, left) in cases {
         let world = World::new();
@@ -158,6 +159,72 @@ async fn lost_objects_stop_a_region_until_the_loss_is_accepted() {
             0,
             "what is left stays"
         );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_accepted_loss_keeps_all_but_the_damaged_objects() {
+    for folder in ["/wal/", "/manifest/"] {
+        let world = World::new();
+        let (a, b) = (world.process().await, world.process().await);
+        a.open(1, 1, "", "").await;
+        a.put_letters(1, 1, "1").await;
+        a.write(1, 1, vec![Change::delete(b"a")]).await.unwrap();
+        let last_log = world.last_object("db", "/wal/").await;
+        if folder == "/manifest/" {
+            a.regions.flush(RegionId(1)).await.unwrap();
+        }
+        a.crash();
+        // The last log object has the delete, and the one before has the put of z.
+        let damaged = match folder {
+            "/wal/" => last_log.replace("28.sst", "27.sst"),
+            _ => world.last_object("db", folder).await,
+        };
+        world.overwrite(&damaged, "damaged, but long enough for a footer").await;
+        let mut open = request(1, 2, range("", ""));
+        assert!(b.try_open(&open).await.unwrap_err().message.contains("accept-loss 1"), "{damaged}");
+        (open.epoch, open.loss_accepted) = (Epoch(3), true);
+        b.try_open(&open).await.unwrap();
+        assert_eq!(b.content(1).await, letters(if folder == "/wal/" { 'b'..='y' } else { 'b'..='z' }, "1"));
+    }
+}
+
+/// The state of a copy that was made during a merge: the record is from after it, and the databases are from before.
+#[tokio::test(start_paused = true)]
+async fn an_accepted_loss_falls_back_to_the_databases_from_before_a_merge() {
+    let world = World::new();
+    let (a, b) = (world.process().await, world.process().await);
+    a.open(1, 1, "", "m").await;
+    a.open(2, 1, "m", "").await;
+    a.put_letters(1, 1, "1").await;
+    a.put_letters(2, 1, "1").await;
+    a.take_over(1, 2, ("", ""), 2, "m").await;
+    a.crash();
+    world.delete("db/1", "db/1/2-").await;
+    let mut open = request(1, 3, range("", ""));
+    open.loss_accepted = true;
+    b.try_open(&open).await.unwrap();
+    assert_eq!(b.content(1).await, letters('a'..='z', "1"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_writer_whose_clock_was_ahead_does_not_stop_its_successor() {
+    for is_flushed in [false, true] {
+        let mut world = World::new();
+        let b = world.process().await;
+        world.start.0 += Duration::from_secs(300);
+        let a = world.process().await;
+        a.open(1, 1, "", "").await;
+        a.put(1, 1, "ada", "1").await;
+        if is_flushed {
+            a.regions.close(RegionId(1)).await.unwrap();
+        }
+        b.open(1, 2, "", "").await;
+        b.put(1, 2, "bob", "2").await;
+        b.compact(1).await;
+        sleep(Duration::from_secs(3_600)).await;
+        b.put(1, 2, "eve", "2").await;
+        assert_eq!(b.content(1).await.len(), 3);
     }
 }
 
@@ -272,7 +339,7 @@ async fn the_check_names_each_defect_of_a_server() {
     let cases = [
         (Defect::IgnoresCreate, "ignored If-None-Match"),
         (Defect::IgnoresUpdate, "ignored If-Match"),
-        (Defect::Races, "8 of 8 concurrent writes with If-None-Match succeeded"),
+        (Defect::Races, "2 of 2 concurrent writes with If-None-Match succeeded"),
         (Defect::DropsMetadata, "x-amz-meta"),
         (Defect::ClockAhead, "s behind the bucket's"),
     ];

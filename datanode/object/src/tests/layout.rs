@@ -2,8 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use object_store::ObjectStoreExt as _;
-
 use super::*;
 
 fn fixture() -> PathBuf {

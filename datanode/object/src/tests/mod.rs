@@ -1,5 +1,6 @@
 //! Tests on a store in memory, mostly on a paused clock. `tests/tests/object_storage.rs` has those on a real S3 server.
 
+mod backups;
 mod contract;
 mod counts;
 mod faults;
@@ -8,7 +9,9 @@ mod histories;
 mod layout;
 mod races;
 mod ranges;
+mod rewinds;
 mod storage_checks;
+mod sweeps;
 mod upkeep;
 
 use std::collections::BTreeMap;
@@ -21,12 +24,12 @@ use datanode::{
 };
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::memory::InMemory;
-use object_store::{ObjectMeta, ObjectStore};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::testing::{self, FaultyStore, Verdict};
-use crate::{Change, Error, Location, ObjectRegions, Options};
+use crate::{Change, Error, LiveRegions, Location, ObjectRegions, Options, SweepReport};
 
 const INSTALLATION: u64 = 7;
 
@@ -75,6 +78,31 @@ impl World {
         self.objects(prefix).await.iter().map(|object| object.size).sum()
     }
 
+    /// Returns the last path in order that contains `part`.
+    async fn last_object(&self, prefix: &str, part: &str) -> String {
+        self.sizes(prefix)
+            .await
+            .into_iter()
+            .map(|(path, _)| path)
+            .filter(|path| path.contains(part))
+            .max()
+            .unwrap()
+    }
+
+    async fn overwrite(&self, path: &str, content: &'static str) {
+        self.store.head(&path.into()).await.unwrap();
+        self.store.put(&path.into(), content.into()).await.unwrap();
+    }
+
+    /// Returns a world with a copy of this bucket.
+    fn copy(&self) -> World {
+        World { store: Arc::new(self.store.fork()), start: self.start, options: self.options.clone() }
+    }
+
+    fn location(&self) -> Location {
+        Location::from_store(self.store.clone())
+    }
+
     async fn delete(&self, prefix: &str, part: &str) {
         let paths = self
             .objects(prefix)
@@ -108,6 +136,16 @@ fn part(from: u64, epoch: u64, keys: KeyRange) -> RegionPart {
 
 fn pairs<const N: usize>(pairs: [(&str, &str); N]) -> BTreeMap<String, String> {
     pairs.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+}
+
+/// Returns one key for each letter, all with this value.
+fn letters(letters: std::ops::RangeInclusive<char>, value: &str) -> BTreeMap<String, String> {
+    letters.map(|letter| (letter.to_string(), value.to_owned())).collect()
+}
+
+async fn sweep(process: &Process, routed: &[u64], keep: Duration, delete: bool) -> SweepReport {
+    let live = LiveRegions::new(INSTALLATION, routed.iter().copied().map(RegionId));
+    process.regions.sweep(async { Ok(live) }, keep, delete).await.unwrap()
 }
 
 impl Process {
@@ -144,6 +182,16 @@ impl Process {
 
     async fn put(&self, region: u64, epoch: u64, key: &str, value: &str) {
         self.try_put(region, epoch, key, value).await.unwrap();
+    }
+
+    /// Puts each letter of the region's range, one by one.
+    async fn put_letters(&self, region: u64, epoch: u64, value: &str) {
+        for key in letters('a'..='z', "").keys() {
+            assert!(
+                matches!(self.try_put(region, epoch, key, value).await, Ok(()) | Err(Error::OutOfRange(_))),
+                "{key}"
+            );
+        }
     }
 
     /// Writes `count` keys from `k00000` on, with values of `bytes` bytes.

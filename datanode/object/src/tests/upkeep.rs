@@ -1,7 +1,6 @@
 //! Compaction, garbage collection, the write buffer and the sweep.
 
 use super::*;
-use crate::{LiveRegions, SweepReport};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -14,11 +13,6 @@ async fn filled(world: &World) -> Process {
     a.open(1, 1, "", "").await;
     a.fill(1, 1, DATA.0, DATA.1).await;
     a
-}
-
-async fn sweep(process: &Process, routed: &[u64], keep: Duration, delete: bool) -> SweepReport {
-    let live = LiveRegions::new(INSTALLATION, routed.iter().copied().map(RegionId));
-    process.regions.sweep(async { Ok(live) }, keep, delete).await.unwrap()
 }
 
 #[tokio::test(start_paused = true)]

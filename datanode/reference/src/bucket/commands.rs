@@ -1,4 +1,4 @@
-//! `datanode storage check` and `datanode storage sweep`.
+//! The subcommands of `datanode storage`, and the work of `check` and `sweep`.
 
 use std::time::Duration;
 
@@ -7,6 +7,7 @@ use datanode::{MetaClient, RegionId};
 use datanode_object::{Error, LiveRegions, Location, ObjectRegions, Options, SweepReport};
 use metasrv_settings::value;
 
+use super::backups::{self, BackupFlags, RestoreFlags};
 use super::{read_location, unusable_message};
 use crate::client::{Connection, print, usage_error};
 use crate::exit::CommandFailure;
@@ -18,21 +19,32 @@ pub enum StorageCommand {
     /// Check that a bucket can hold regions: test the credentials, conditional writes and clock skew
     #[command(after_help = "Example:\n  datanode storage check --storage s3://my-bucket/regions")]
     Check(BucketFlags),
-    /// Report the data that dropped and merged regions left behind. With --yes, delete it
+    /// Report the data that dropped and merged regions left behind. With --yes, mark it, and delete what an
+    /// earlier sweep has marked
     #[command(
         after_help = "Example:\n  datanode storage sweep --storage s3://my-bucket/regions --keep 7d --yes"
     )]
     Sweep(SweepOptions),
+    /// Back up a bucket while its datanodes write. Copies only what earlier backups lack
+    #[command(
+        after_help = "Example:\n  datanode storage backup --storage s3://my-bucket/regions --to /backups"
+    )]
+    Backup(BackupFlags),
+    /// Restore a backup to an empty prefix. Then start the datanodes, and run `metactl recover`
+    #[command(
+        after_help = "Example:\n  datanode storage restore --from /backups --storage s3://my-bucket/regions"
+    )]
+    Restore(RestoreFlags),
 }
 
 /// The flags of `datanode storage sweep`.
 #[derive(Args)]
 pub struct SweepOptions {
-    /// Keep a region's data if a datanode had the region open less than this long ago. Restoring an older
-    /// metadata snapshot cannot bring back data that this command has deleted
+    /// Delete only data that has not changed since a sweep marked it this long ago. With 0s, one run marks and
+    /// deletes. Restoring an older metadata snapshot cannot bring back deleted data
     #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = value::duration)]
     keep: Duration,
-    /// Delete the data. Without this flag, the command only reports
+    /// Mark and delete the data. Without this flag, the command only reports
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -47,11 +59,13 @@ impl StorageCommand {
         match self {
             StorageCommand::Check(flags) => check(&location(&flags)?).await,
             StorageCommand::Sweep(options) => sweep(&options).await,
+            StorageCommand::Backup(flags) => backups::backup(flags).await,
+            StorageCommand::Restore(flags) => backups::restore(flags).await,
         }
     }
 }
 
-fn location(flags: &BucketFlags) -> Result<Location, CommandFailure> {
+pub(super) fn location(flags: &BucketFlags) -> Result<Location, CommandFailure> {
     let mut reader = Reader::new(&flags.0, std::env::vars_os());
     read_location(&mut reader)
         .filter(|_| reader.problems.is_empty())
@@ -81,23 +95,36 @@ async fn sweep(options: &SweepOptions) -> Result<(), CommandFailure> {
             .map_err(|why| Error::Unavailable(format!("metasrv cannot list its regions: {why}")))
     };
     let report = regions.sweep(live, options.keep, options.yes).await.map_err(|error| error.to_string())?;
-    print(describe(&report, options.yes).as_bytes()).map(drop)
+    print(describe(&report, options.yes).as_bytes())?;
+    report.problems.iter().for_each(|problem| eprintln!("warning: {problem}"));
+    Ok(())
 }
 
 async fn live_regions(client: &MetaClient) -> Result<LiveRegions, String> {
-    let listed = client.admin().list_regions(None).await.map_err(|error| error.to_string())?;
-    let leader = client.leader().ok_or("the metasrv leader changed. Run the command again")?;
+    let changed = "the metasrv leader changed. Run the command again";
+    let leader = client.ask_leader().await.map_err(|error| error.to_string())?;
     let status = client.admin().status_of(&leader.addr).await.map_err(|error| error.to_string())?;
-    Ok(LiveRegions::new(status.installation, listed.regions.iter().map(|region| RegionId(region.region_id))))
+    let listed = client.admin().list_regions(None).await.map_err(|error| error.to_string())?;
+    client.leader().filter(|now| now.addr == leader.addr).ok_or(changed)?;
+    let live =
+        LiveRegions::new(status.installation, listed.regions.iter().map(|region| RegionId(region.region_id)));
+    Ok(live.with_complete_up_to(RegionId(status.complete_region_id)))
+}
+
+pub(super) fn mib(bytes: u64) -> String {
+    format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
 }
 
 fn describe(report: &SweepReport, has_deleted: bool) -> String {
-    let mib = |bytes: u64| format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20));
     let verb = if has_deleted { "deleted" } else { "would delete" };
     let kept = report.kept.iter().map(|(region, reason)| format!("keeping region {region}: {reason}\n"));
     let regions = report.regions.iter().map(|region| format!("{verb} region {region}\n"));
     let databases = report.databases.iter().map(|(path, bytes)| format!("{verb} {path} ({})\n", mib(*bytes)));
-    let text: String = kept.chain(regions).chain(databases).collect();
+    let marked = (report.marked_bytes > 0).then(|| {
+        let (size, verb) = (mib(report.marked_bytes), if has_deleted { "Marked" } else { "Would mark" });
+        format!("{verb} {size}. A sweep deletes that once --keep has passed since the mark.\n")
+    });
+    let text: String = kept.chain(regions).chain(databases).chain(marked).collect();
     text + &match has_deleted {
         _ if report.regions.is_empty() && report.databases.is_empty() => "Nothing to free.\n".to_owned(),
         true => format!("Freed {}.\n", mib(report.bytes())),

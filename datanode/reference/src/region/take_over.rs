@@ -9,10 +9,10 @@
 use std::io::Result as IoResult;
 use std::path::Path;
 
-use datanode::{Epoch, KeyRange, OpenRequest, RegionId, RegionPart};
+use datanode::{Epoch, KeyRange, OpenRequest, RegionId, RegionPart, Served};
 use metasrv_core::guard::{self, Rule};
 
-use super::{LogState, PendingFrame, RegionStore};
+use super::{LogState, PendingFrame, RegionStore, state_of};
 use crate::content::Pairs;
 use crate::error::{KeyValueError, storage_error};
 use crate::io_hooks::before;
@@ -55,6 +55,20 @@ impl RegionStore {
         self.check_not_fenced(request.epoch)
     }
 
+    /// Fails if metasrv has lost a split or merge, and has used its epoch again.
+    ///
+    /// # Errors
+    /// [`KeyValueError::Fenced`] with a higher epoch, which makes metasrv compare the ranges.
+    pub fn check_range(&self, epoch: Epoch, range: &KeyRange) -> Result<(), KeyValueError> {
+        match self.ranges.read().map_err(storage_error)?.iter().any(|(at, had)| *at == epoch && had != range)
+        {
+            true => {
+                Err(KeyValueError::Fenced { stored: self.newest_epoch()?.max(epoch).next(), offered: epoch })
+            }
+            false => Ok(()),
+        }
+    }
+
     fn copy_part(
         &self,
         request: &OpenRequest,
@@ -69,7 +83,7 @@ impl RegionStore {
             return if request.loss_accepted { self.replace(epoch, part, Vec::new()) } else { Ok(()) };
         }
         let fenced = RegionPart { epoch: request.source_epoch().unwrap_or(part.epoch), ..part.clone() };
-        let pairs = match source.fence_and_read_part(&fenced) {
+        let pairs = match source.fence_and_read_part(&fenced, request.source_served) {
             Err(KeyValueError::Missing { .. }) if request.loss_accepted => {
                 source.read_surviving_part(&fenced, request.is_merge)?
             }
@@ -97,7 +111,7 @@ impl RegionStore {
         if self.content().has_taken(part) {
             Ok(())
         } else {
-            self.replace(epoch, part, from.fence_and_read_part(part)?)
+            self.replace(epoch, part, from.fence_and_read_part(part, None)?)
         }
     }
 
@@ -130,20 +144,25 @@ impl RegionStore {
     }
 
     /// Fences this region's writers below the part's epoch, and returns its pairs in the part's range.
-    fn fence_and_read_part(&self, part: &RegionPart) -> Result<Pairs, KeyValueError> {
+    fn fence_and_read_part(&self, part: &RegionPart, served: Option<Served>) -> Result<Pairs, KeyValueError> {
         if self.newest_epoch()? == Epoch(0) {
+            self.check_served(served, Served::default())?;
             return Err(self.missing_error("the storage has no files of the region"));
         }
-        match self.lead(part.epoch) {
+        match self.lead_from(part.epoch, served) {
             Ok(()) => {}
             // Another process has claimed this epoch or a higher one, so older writers are fenced already.
-            Err(KeyValueError::Fenced { .. }) if self.refresh()?.1 => {}
+            Err(KeyValueError::Fenced { .. }) if self.refresh()?.1 => {
+                let log = self.log();
+                self.check_served(served, state_of(&log.read, log.position))?;
+            }
             // The newer claim has no seal, and its claimant may be dead. The sealed segments have every
             // acknowledged put. They may also end with puts of unknown outcome that the claimant will not
             // count, so read into a copy that clients cannot see.
             Err(KeyValueError::Fenced { .. }) if guard::enabled(Rule::TakerFencesEndedRegion) => {
                 let (copy, mut log) = (self.detached(), LogState::default());
                 let batch = copy.read_to_end(&log, Epoch(u64::MAX))?;
+                self.check_served(served, state_of(&batch.read, batch.position))?;
                 copy.apply_batch(&mut log, batch);
                 return Ok(copy.content().part(&part.range));
             }

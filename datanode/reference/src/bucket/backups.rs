@@ -1,0 +1,173 @@
+//! `datanode storage backup` and `datanode storage restore`.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use clap::Args;
+use datanode::RegionId;
+use datanode_object::{BackupOptions, BackupProgress, BackupReport, Location};
+use tokio::time::Instant;
+
+use super::commands::{location, mib};
+use crate::client::{print, usage_error};
+use crate::exit::CommandFailure;
+use crate::flags::{BucketFlags, Reader};
+
+/// Interval between two lines of progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The nice value of a backup, so that it does not slow down a datanode on the same machine.
+const NICENESS: i32 = 10;
+
+/// The prefix of the variables that replace the `AWS_` variables for the place of the backups.
+const VARIABLE_PREFIX: &str = "BACKUP_";
+
+/// The flags of `datanode storage backup`.
+#[derive(Args)]
+pub struct BackupFlags {
+    /// Where the backups are kept: s3://BUCKET/PREFIX or a directory. For other keys than those of --storage, set
+    /// BACKUP_AWS_ACCESS_KEY_ID and BACKUP_AWS_SECRET_ACCESS_KEY
+    #[arg(long, value_name = "URL")]
+    to: String,
+    /// URL of the S3 server of --to [default: that of --storage]
+    #[arg(long, value_name = "URL")]
+    to_endpoint: Option<String>,
+    /// AWS region of --to [default: that of --storage]
+    #[arg(long, value_name = "NAME")]
+    to_region: Option<String>,
+    /// Also read the objects that earlier backups have verified, and replace damaged ones
+    #[arg(long)]
+    verify_all: bool,
+    /// Leave out a damaged region. Repeat the flag for several regions
+    #[arg(long, value_name = "REGION")]
+    without_region: Vec<u64>,
+    #[command(flatten)]
+    bucket: BucketFlags,
+}
+
+/// The flags of `datanode storage restore`.
+#[derive(Args)]
+pub struct RestoreFlags {
+    /// Where the backups are kept: s3://BUCKET/PREFIX or a directory. For other keys than those of --storage, set
+    /// BACKUP_AWS_ACCESS_KEY_ID and BACKUP_AWS_SECRET_ACCESS_KEY
+    #[arg(long, value_name = "URL")]
+    from: String,
+    /// URL of the S3 server of --from [default: that of --storage]
+    #[arg(long, value_name = "URL")]
+    from_endpoint: Option<String>,
+    /// AWS region of --from [default: that of --storage]
+    #[arg(long, value_name = "NAME")]
+    from_region: Option<String>,
+    /// Name of the backup [default: the newest]
+    #[arg(long, value_name = "NAME")]
+    backup: Option<String>,
+    /// Only read the backup and verify its checksums. Needs no --storage
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    bucket: BucketFlags,
+}
+
+pub(super) async fn backup(flags: BackupFlags) -> Result<(), CommandFailure> {
+    let source = location(&flags.bucket)?;
+    let destination = backup_location("to", (&flags.to, flags.to_endpoint, flags.to_region), &flags.bucket)?;
+    // If this fails, the backup runs at the normal priority.
+    let _ = rustix::process::nice(NICENESS);
+    let mut options = options_with_progress();
+    options.verify_all = flags.verify_all;
+    options.without_regions = flags.without_region.into_iter().map(RegionId).collect();
+    eprintln!("backing up {source} to {destination}");
+    let report =
+        datanode_object::backup(&source, &destination, &options).await.map_err(|error| error.to_string())?;
+    let text = format!(
+        "Backup {} is complete and verified. Copied {}.\n",
+        describe(&report),
+        mib(report.copied_bytes)
+    );
+    print(text.as_bytes()).map(drop)
+}
+
+pub(super) async fn restore(flags: RestoreFlags) -> Result<(), CommandFailure> {
+    let source =
+        backup_location("from", (&flags.from, flags.from_endpoint, flags.from_region), &flags.bucket)?;
+    let mut options = options_with_progress();
+    options.name = flags.backup;
+    let text = if flags.dry_run {
+        let report =
+            datanode_object::verify_backup(&source, &options).await.map_err(|error| error.to_string())?;
+        format!("Backup {} is intact. Nothing was changed.\n", describe(&report))
+    } else {
+        let destination = location(&flags.bucket)?;
+        eprintln!("restoring from {source} to {destination}");
+        let report = datanode_object::restore(&source, &destination, &options)
+            .await
+            .map_err(|error| error.to_string())?;
+        format!(
+            "Restored backup {}.\nStart the datanodes on {destination}, and run: metactl recover\n",
+            describe(&report)
+        )
+    };
+    print(text.as_bytes()).map(drop)
+}
+
+fn describe(report: &BackupReport) -> String {
+    let lacking: String =
+        report.without_regions.iter().map(|region| format!(", without region {region}")).collect();
+    let plural = if report.regions == 1 { "" } else { "s" };
+    format!("{} ({} region{plural}, {}{lacking})", report.name, report.regions, mib(report.bytes))
+}
+
+fn options_with_progress() -> BackupOptions {
+    let printed = Mutex::new(Instant::now());
+    let mut options = BackupOptions::default();
+    options.progress =
+        Some(Arc::new(move |BackupProgress { objects, total_objects, copied_bytes, .. }| {
+            let mut printed = printed.lock().unwrap_or_else(PoisonError::into_inner);
+            if objects == total_objects || printed.elapsed() >= PROGRESS_INTERVAL {
+                *printed = Instant::now();
+                eprintln!("{objects} of {total_objects} objects, {} copied", mib(copied_bytes));
+            }
+        }));
+    options
+}
+
+/// Parses the place of the backups. `flag` is its flag's name.
+fn backup_location(
+    flag: &str,
+    (text, endpoint, region): (&str, Option<String>, Option<String>),
+    storage: &BucketFlags,
+) -> Result<Location, CommandFailure> {
+    let invalid =
+        |suffix: &str, why: &dyn std::fmt::Display| usage_error(&[format!("--{flag}{suffix}: {why}")]);
+    let text = match text.trim() {
+        // A mistyped URL, such as s3:/bucket, must not become a directory.
+        path if !path.split('/').next().unwrap_or_default().contains(':') => {
+            format!("file://{}", std::path::absolute(path).map_err(|error| invalid("", &error))?.display())
+        }
+        url => url.to_owned(),
+    };
+    let mut location: Location = text.parse().map_err(|error| invalid("", &error))?;
+    let variables = || {
+        std::env::vars_os()
+            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+    };
+    let own: Vec<(String, String)> = variables()
+        .filter_map(|(name, value)| Some((name.strip_prefix(VARIABLE_PREFIX)?.to_owned(), value)))
+        .collect();
+    let has_own = |start: &str| own.iter().any(|(name, _)| name.starts_with(start));
+    let (reader, is_s3) =
+        (Reader::new(&storage.0, std::env::vars_os()), !location.to_string().starts_with("file:"));
+    let inherit = |setting, variable| reader.text(setting).filter(|_| is_s3 && !has_own(variable));
+    if let Some(url) = endpoint.or_else(|| inherit("storage-endpoint", "AWS_ENDPOINT")) {
+        location = location.with_endpoint(&url).map_err(|error| invalid("-endpoint", &error))?;
+    }
+    if let Some(region) = region.or_else(|| inherit("storage-region", "AWS_REGION")) {
+        location = location.with_region(&region).map_err(|error| invalid("-region", &error))?;
+    }
+    // The session token of the storage's keys does not belong to other keys.
+    let is_replaced = |name: &str| {
+        (has_own("AWS_ACCESS_KEY_ID") && name.ends_with("_TOKEN"))
+            || (has_own("AWS_ENDPOINT") && name.starts_with("AWS_ENDPOINT"))
+    };
+    Ok(location.with_variables(variables().filter(|(name, _)| !is_replaced(name)).chain(own.clone())))
+}
