@@ -22,7 +22,14 @@ for install in 'dpkg -i /dist/*.deb' 'groupadd metasrv; dpkg -i /dist/*.deb' 'ta
     echo "== $install"
     docker run --rm --interactive --init --network none --volume "$dist:/dist:ro" --env "INSTALL=$install" $image sh -eu <<'END'
 eval "$INSTALL"
-systemd-analyze verify --man=no metasrv.service datanode.service metasrv-snapshot.service metasrv-snapshot.timer
+systemd-analyze verify --man=no metasrv.service datanode.service metasrv-snapshot.service metasrv-snapshot.timer datanode-sweep.service datanode-sweep.timer
+case $INSTALL in *dpkg*)
+    systemctl is-enabled datanode-sweep.timer
+    # An upgrade does not schedule the sweep.
+    systemctl disable datanode-sweep.timer
+    dpkg -i /dist/*.deb
+    if systemctl is-enabled datanode-sweep.timer; then exit 1; fi
+esac
 metasrv config check --config "$(find /etc /usr/local/etc -name metasrv.toml)"
 find /usr -path '*/doc/metasrv/html/index.html' | grep .
 metasrv playground --for 20s </dev/null >/log || { cat /log; exit 1; }

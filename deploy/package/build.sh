@@ -51,7 +51,7 @@ done
 for unit in metasrv datanode; do
     cat "$here/$unit.service" "$here/sandbox.conf" >"$root/usr/lib/systemd/system/$unit.service"
 done
-install -m 644 -t "$root/usr/lib/systemd/system" "$here/metasrv-snapshot.service" "$here/metasrv-snapshot.timer"
+install -m 644 -t "$root/usr/lib/systemd/system" "$here"/metasrv-snapshot.* "$here"/datanode-sweep.*
 install -D -m 644 -t "$root/etc/metasrv" "$here/metasrv.toml" "$here/datanode.env"
 cp -r "$top/README.md" "$top/CHANGELOG.md" "$top/docs" "$share/doc/metasrv"
 [ ! -d "$site" ] || cp -r "$site" "$share/doc/metasrv/html"

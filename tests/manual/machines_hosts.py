@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-PACKAGES = "passwd,systemd,openssl,ca-certificates,curl,openssh-client,openssh-server,etcd-client,rclone"
+PACKAGES = "passwd,systemd,openssl,ca-certificates,curl,openssh-client,openssh-server,etcd-client"
 # Root may log in to every machine. Name resolution and the clock belong to Docker.
 CUSTOMIZE = (
     "mkdir -p /root/.ssh && ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/id_ed25519"

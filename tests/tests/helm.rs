@@ -49,7 +49,7 @@ fn the_chart_gives_the_objects_of_the_overlays() {
     for (overlays, set) in [
         ("dev observe", "monitoring.enabled=true"),
         ("dev-tls observe-tls", "monitoring.enabled=true,tls.enabled=true"),
-        ("s3", "datanodes.bucket.url=s3://my-bucket/metasrv"),
+        ("s3", "datanodes.bucket.url=s3://my-bucket/metasrv,datanodes.bucket.sweep.mode=off"),
         ("production", PRODUCTION),
         ("production-tls", &format!("tls.enabled=true,tls.byAddress=false,tls.issuer=metasrv,{PRODUCTION}")),
     ] {
@@ -119,5 +119,56 @@ fn values_arrive_and_mistakes_are_refused() {
         ("datanodes.bucket.url=abc", "url"),
     ] {
         assert!(chart(set).unwrap_err().contains(said), "{set}");
+    }
+}
+
+#[test]
+fn only_a_new_installation_or_an_operator_schedules_the_sweep() {
+    if helm_is_missing() {
+        return;
+    }
+    let sweep = |flags: &str| {
+        comparable(&chart(&format!("datanodes.bucket.url=s3://abc{flags}")).unwrap())
+            .remove("CronJob datanode-sweep")
+    };
+    let job = sweep(",tls.enabled=true").unwrap().to_string();
+    for wanted in [
+        r#"["storage","sweep","--yes","--keep","7d"]"#,
+        "s3://abc",
+        "datanode-storage",
+        "metasrv-admin-tls",
+        "metasrv/client",
+    ] {
+        assert!(job.contains(wanted), "{wanted}: {job}");
+    }
+    assert!(sweep(" --is-upgrade").is_none() && sweep(",datanodes.bucket.sweep=null --is-upgrade").is_none());
+    assert!(sweep(",datanodes.bucket.sweep.mode=on --is-upgrade").is_some());
+    validate(&chart("datanodes.bucket.url=s3://abc,tls.enabled=true").unwrap(), "1.31").unwrap();
+}
+
+#[test]
+fn the_roles_of_pods_need_no_secret() {
+    if helm_is_missing() {
+        return;
+    }
+    let role = "arn:aws:iam::123456789012:role/datanode";
+    let bucket = "datanodes.bucket.url=s3://abc,datanodes.bucket.endpoint=http://minio:9000,datanodes.bucket";
+    for (set, port) in [(format!("{bucket}.roleArn={role}"), 443), (format!("{bucket}.podIdentity=true"), 80)]
+    {
+        let objects = chart(&set).unwrap();
+        validate(&objects, "1.31").unwrap();
+        let found = comparable(&objects);
+        assert!(!json!(objects).to_string().contains("datanode-storage"), "{set}");
+        assert_eq!(
+            found["ServiceAccount datanode"]["metadata"]["annotations"]["eks.amazonaws.com/role-arn"] == role,
+            port == 443
+        );
+        for policy in ["NetworkPolicy datanode", "NetworkPolicy datanode-sweep"] {
+            assert!(
+                found[policy].to_string().contains(&format!(r#""port":{port},"#)),
+                "{set}: {}",
+                found[policy]
+            );
+        }
     }
 }

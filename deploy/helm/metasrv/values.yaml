@@ -51,8 +51,19 @@ datanodes:
     # The URL of the S3 server. Leave it empty for AWS.
     endpoint: ""
     region: us-east-1
-    # Your Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+    # Your Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Unused with roleArn or podIdentity.
     secret: datanode-storage
+    # IRSA: the IAM role of the ServiceAccount datanode.
+    roleArn: ""
+    # EKS Pod Identity: lets the pods reach its agent. Associate the ServiceAccount datanode with a role.
+    podIdentity: false
+    # A CronJob that deletes the data of dropped and merged regions.
+    sweep:
+      # on, off or auto. With auto, a new installation has it, and an upgrade keeps it but never adds it.
+      mode: auto
+      schedule: "17 3 * * *"
+      # The time from marking data to deleting it.
+      keep: 7d
     # If you raise these two, raise the memory limit above by the same amount.
     cache: 64MiB
     writeBuffer: 64MiB

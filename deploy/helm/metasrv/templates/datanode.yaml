@@ -24,6 +24,22 @@
     {{- $port := regexFind ":[0-9]+$" $server.host | trimPrefix ":" | default (eq $server.scheme "http" | ternary "80" "443") | atoi }}
     {{- $policy := (get $objects "NetworkPolicy/datanode").spec }}
     {{- $_ := dict "ports" (list (dict "protocol" "TCP" "port" $port)) | append $policy.egress | set $policy "egress" }}
+    {{- if and $bucket.roleArn $bucket.podIdentity }}{{ fail "set only one of datanodes.bucket.roleArn and datanodes.bucket.podIdentity" }}{{ end }}
+    {{- if or $bucket.roleArn $bucket.podIdentity }}{{ $_ := unset $container "envFrom" }}{{ end }}
+    {{- with $bucket.roleArn }}
+      {{- $_ := set (get $objects "ServiceAccount/datanode").metadata "annotations" (dict "eks.amazonaws.com/role-arn" .) }}
+      {{- /* The port of STS. */}}
+      {{- $_ := dict "ports" (list (dict "protocol" "TCP" "port" 443)) | append $policy.egress | uniq | set $policy "egress" }}
+    {{- end }}
+    {{- if $bucket.podIdentity }}
+      {{- $agent := list (dict "ipBlock" (dict "cidr" "169.254.170.23/32")) (dict "ipBlock" (dict "cidr" "fd00:ec2::23/128")) }}
+      {{- $_ := dict "to" $agent "ports" (list (dict "protocol" "TCP" "port" 80)) | append $policy.egress | set $policy "egress" }}
+    {{- end }}
+    {{- $mode := ($bucket.sweep | default (dict "mode" "off")).mode | toString }}
+    {{- $had := lookup "batch/v1" "CronJob" .Release.Namespace "datanode-sweep" }}
+    {{- if or (has $mode (list "on" "true")) (and (eq $mode "auto") (or .Release.IsInstall $had)) }}
+      {{- include "metasrv.sweep" (list $ $objects $set) }}
+    {{- end }}
   {{- else if $bucket.endpoint }}
     {{- fail "datanodes.bucket.endpoint needs datanodes.bucket.url" }}
   {{- end }}
