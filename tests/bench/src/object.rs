@@ -1,9 +1,11 @@
 //! `make bench ARGS="--only object"`: real datanodes on a real S3 server, each figure beside its control.
 
+mod backups;
+
 use std::time::Duration;
 
 use datanode_object::CHECK_FOLDER;
-use datanode_object::object_store::ObjectMeta;
+use datanode_object::object_store::{ObjectMeta, ObjectStoreExt as _};
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use metasrv_proto::admin::{MergeRequest, MigrateRegionRequest, SetBalanceRequest, SplitRequest};
@@ -41,6 +43,8 @@ struct Size {
     /// The data that is written to the large region just before each kill or split, so that its log is not empty.
     recent_mib: u64,
     resident_mib: u64,
+    /// The size of the storage that is backed up.
+    backup_mib: u64,
     idle_regions: u32,
     /// A whole period of the engine's polls.
     idle_window: Duration,
@@ -54,6 +58,7 @@ const FULL: Size = Size {
     region_mib: 1_024,
     recent_mib: 8,
     resident_mib: 4_096,
+    backup_mib: 256,
     idle_regions: 1_000,
     idle_window: Duration::from_secs(300),
     stopped_regions: 100,
@@ -66,6 +71,7 @@ const QUICK: Size = Size {
     region_mib: 2,
     recent_mib: 1,
     resident_mib: 4,
+    backup_mib: 4,
     idle_regions: 8,
     idle_window: Duration::from_secs(2),
     stopped_regions: 8,
@@ -125,6 +131,7 @@ pub async fn run(figures: &mut Figures) -> Result<(), String> {
     // Counting idle requests takes five minutes and no processor, so it runs beside the rest.
     let (idle, rest) = tokio::join!(idle.count(size), async {
         puts(&server, size, figures).await?;
+        backups::run(&server, size, figures).await?;
         orderly_stop_figures(&server, size, figures).await?;
         large_region(&server, size, figures).await?;
         resident(&server, size, figures).await
@@ -182,10 +189,11 @@ async fn puts(server: &S3Server, size: Size, figures: &mut Figures) -> Result<()
     let (keyspace, db) =
         (setup.keyspace("puts", []).await?, bare_engine(&setup.proxy.endpoint(), "bare").await?);
     setup.proxy.set_delay(LATENCY);
-    let (value, mut rounds) = ([b'v'; 100], Vec::new());
+    let (value, mut rounds, mut lone_rounds) = ([b'v'; 100], Vec::new(), Vec::new());
     for _ in 0..size.rounds {
         let ours = put_rate(size, async |key| keyspace.put(&key, &value).await).await?;
         let durable_put = async |key: String| db.put(key, value).await?.await_durable().await;
+        lone_rounds.push(lone_put(&setup, &keyspace, size).await?);
         let bare =
             put_rate(size, async |key| durable_put(key).await.map_err(|error| error.to_string())).await?;
         println!("  {ours:.0} puts a second through gRPC, {bare:.0} on SlateDB with its defaults");
@@ -199,7 +207,31 @@ async fn puts(server: &S3Server, size: Size, figures: &mut Figures) -> Result<()
         &rounds,
         Goal::AtLeast(1.0),
     );
+    println!("The puts of one writer without a pause, and plain PUT requests to the bucket:");
+    let names = ["object_lone_put_ms", "object_one_request_ms", "object_lone_put_vs_one_request"];
+    compare(figures, names, "ms", &lone_rounds, Goal::AtMost(1.3));
     Ok(())
+}
+
+/// Returns the median milliseconds of a lone writer's put, and of one request through the same proxy.
+async fn lone_put(setup: &Setup, keyspace: &Keyspace, size: Size) -> Result<(f64, f64), String> {
+    let store =
+        s3::location(&setup.proxy.endpoint(), "requests").store().map_err(|error| error.to_string())?;
+    let (mut puts, mut requests) = (Vec::new(), Vec::new());
+    for number in 0..size.puts_per_writer {
+        let began = now();
+        keyspace.put(&key(number.into()), &[b'v'; 100]).await?;
+        puts.push(now().since(began).as_secs_f64() * 1e3);
+    }
+    for number in 0..size.puts_per_writer {
+        let began = now();
+        store
+            .put(&key(number.into()).into(), vec![b'v'; 100].into())
+            .await
+            .map_err(|error| error.to_string())?;
+        requests.push(now().since(began).as_secs_f64() * 1e3);
+    }
+    Ok((median(puts), median(requests)))
 }
 
 /// Adds the medians of a measurement, of its control, and of their ratio.

@@ -114,6 +114,9 @@ async fn regions_on_a_bucket_are_measured() {
     }
     let names = [
         "object_puts_vs_bare_engine",
+        "object_lone_put_vs_one_request",
+        "object_puts_during_backup_vs_idle",
+        "object_second_backup_bytes_vs_first",
         "object_failover_1gib_vs_empty",
         "object_lease_failover_1gib_ms",
         "object_split_1gib_vs_empty",

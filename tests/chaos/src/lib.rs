@@ -5,9 +5,11 @@
 //! - faults, which are made of the outages in [`world::outage`],
 //! - the [`check`] of the recorded requests.
 //!
-//! The modules [`mixed`], [`leader`], [`region`], [`keyspace`], [`fleet`] and [`follower`] are the runs. tests/README.md describes them.
+//! The modules [`mixed`], [`leader`], [`region`], [`keyspace`], [`fleet`], [`follower`] and [`disaster`] are the runs.
+//! tests/README.md describes them.
 
 pub mod check;
+pub mod disaster;
 pub mod fleet;
 pub mod follower;
 pub mod keyspace;

@@ -9,7 +9,7 @@ use futures_util::future::{LocalBoxFuture, select_all};
 use metasrv_chaos::order::{Kind, Options, Order};
 use metasrv_chaos::storage::StorageKind;
 use metasrv_chaos::world::network;
-use metasrv_chaos::{fleet, follower, keyspace, leader, mixed, region};
+use metasrv_chaos::{disaster, fleet, follower, keyspace, leader, mixed, region};
 use metasrv_tests::figures::Figures;
 use metasrv_tests::machine;
 use rustix::process::{Resource, getrlimit};
@@ -80,6 +80,7 @@ impl Plan {
         plan.add(options, mixed::run::run)?;
         plan.add(options, fleet::run::run)?;
         plan.add(options, follower::run::run)?;
+        plan.add(options, disaster::run)?;
         if plan.runs.is_empty() {
             return Err(format!(
                 "no fault begins with {:?}; there are {}",

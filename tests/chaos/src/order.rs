@@ -8,7 +8,7 @@ use crate::storage::StorageKind;
 #[derive(Clone, Default, Debug, clap::Parser)]
 #[command(about = "Inject real faults, check safety, and measure the pauses")]
 pub struct Options {
-    /// A fault, or a prefix such as `leader-`, `etcd-`, `region-`, `keyspace-`, `fleet-` or `follower-`; or `mixed` [default: all]
+    /// A fault, or a prefix such as `leader-`, `etcd-`, `region-`, `keyspace-`, `fleet-`, `follower-` or `disaster-`; or `mixed` [default: all]
     #[arg(long, default_value = "", hide_default_value = true)]
     pub fault: String,
     /// Rounds of each fault
@@ -133,7 +133,8 @@ impl<F: Kind> Order<F> {
         let storages = match options.storage.map(|storage| (storage, unsupported(storage))) {
             Some((storage, None)) => vec![storage],
             Some((storage, Some(fault))) if !options.fault.is_empty() => {
-                let usual = F::DEFAULT_STORAGES[0];
+                let usual =
+                    F::DEFAULT_STORAGES.iter().find(|usual| fault.supports(**usual)).unwrap_or(&storage);
                 return Err(format!("{} does not run on {storage}; use --storage {usual}", fault.name()));
             }
             _ => F::DEFAULT_STORAGES.to_vec(),

@@ -5,6 +5,7 @@
 //! admin call that fails with the client's own retries, an acknowledged put that is lost, a store that does not fit together.
 
 pub mod accounts;
+pub mod bucket;
 pub mod calls;
 pub mod followers;
 pub mod keep;

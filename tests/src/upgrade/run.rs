@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::calls::Calls;
 use super::load::{Load, Met, PROCESSES};
-use super::{accounts, followers, keyspaces, mixed, ranges, rolling};
+use super::{accounts, bucket, followers, keyspaces, mixed, ranges, rolling};
 use crate::binaries::Programs;
 use crate::cluster::Cluster;
 use crate::figures::Figures;
@@ -24,6 +24,7 @@ pub async fn run(old: &Programs, new: &Programs, figures: &mut Figures) {
         followers::run(old, new).await;
     }
     accounts::run(old, new).await;
+    bucket::run(old, new).await;
     println!("a leader of the old version, followers of the new one");
     tally.calls(&mixed::run(old, new).await);
     println!("a leader of the new version, followers of the old one");

@@ -25,12 +25,17 @@ impl Storage for Bucket {
         let arguments = if launch.setup.compacts_often { pace.into() } else { Vec::new() };
         launch.start_reference(
             arguments,
-            &s3::datanode_environment(&format!("http://{}", launch.server), "chaos"),
+            &s3::datanode_environment(&format!("http://{}", launch.server), launch.storage_place),
         )
     }
 
     fn server(&self) -> Option<String> {
         Some(self.server.addr())
+    }
+
+    async fn replace(&self, from: &str, to: &str) -> Result<(), String> {
+        s3::replace_prefix(&self.server.endpoint(), from, to).await;
+        Ok(())
     }
 
     fn kill(&mut self) {

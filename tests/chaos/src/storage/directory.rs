@@ -37,11 +37,22 @@ impl Directory {
 #[async_trait::async_trait(?Send)]
 impl Storage for Directory {
     fn start_datanode(&self, launch: &Launch<'_>) -> Process {
-        let mut arguments = vec![format!("--shared={}", self.0.display())];
+        let mut arguments =
+            vec![format!("--shared={}", self.0.with_file_name(launch.storage_place).display())];
         if launch.setup.records_intervals {
             arguments.push(format!("--write-intervals=datanode-{}.intervals", launch.id));
         }
         launch.start_reference(arguments, &[])
+    }
+
+    /// An existing place keeps its file `storage`, and thereby its id.
+    async fn replace(&self, from: &str, to: &str) -> Result<(), String> {
+        let script = format!(
+            "mkdir -p {to}; find {to} -mindepth 1 ! -path {to}/storage -delete; tar -C {from} -c . | tar -C {to} -x --skip-old-files"
+        );
+        let mut shell = tokio::process::Command::new("sh");
+        let status = shell.args(["-ec", &script]).current_dir(self.0.join("..")).status().await;
+        status.ok().filter(|status| status.success()).map(drop).ok_or_else(|| format!("{script} has failed"))
     }
 
     async fn fill(&self, region: u64, prefix: &str, numbers: Range<u64>) -> Result<(), String> {

@@ -16,6 +16,9 @@ use metasrv_tests::shard::replication::{Replicated, Standby};
 
 use crate::world::Setup;
 
+/// The place of a storage that its datanodes use: a prefix, or the name of a directory.
+pub const LIVE: &str = directory::SHARED;
+
 /// An empty storage for one world. Dropping the value stops its server.
 #[async_trait::async_trait(?Send)]
 pub trait Storage {
@@ -33,6 +36,11 @@ pub trait Storage {
     /// Starts the server on its files.
     async fn restart(&mut self) -> Result<(), String> {
         Err("this storage has no server".to_owned())
+    }
+
+    /// Replaces all data of the place `to` with that of the place `from`. [`LIVE`] is the storage itself, and an unused place is empty.
+    async fn replace(&self, _from: &str, _to: &str) -> Result<(), String> {
+        Err("this storage cannot be copied".to_owned())
     }
 
     /// Returns the primary and its standby, if the storage has one.
@@ -107,6 +115,8 @@ pub struct Launch<'a> {
     pub metasrv: String,
     /// The `host:port` at which this datanode reaches the storage's server.
     pub server: String,
+    /// The place of the storage: [`LIVE`], or that of a copy.
+    pub storage_place: &'a str,
     /// The network namespace to run in.
     pub namespace: Option<&'a str>,
     /// The working directory, which also gets the log.

@@ -23,7 +23,7 @@ use metasrv_tests::wait::{now, reach};
 use tempfile::TempDir;
 
 use self::network::Network;
-use crate::storage::{Launch, Storage, StorageKind};
+use crate::storage::{LIVE, Launch, Storage, StorageKind};
 use crate::text;
 
 /// Number of etcd members, and of replicas, in an isolated world.
@@ -67,6 +67,8 @@ pub struct Datanode {
     pub id: u64,
     /// The datanode's `host:port`.
     pub addr: String,
+    /// The place of the storage at the next start.
+    pub storage_place: &'static str,
     place: Place,
     process: Option<Process>,
     storage_proxy: Option<Proxy>,
@@ -154,14 +156,10 @@ impl World {
         reach("the first replica leads", async || self.leader().await).await?;
         self.replicas[1..].iter_mut().for_each(|replica| replica.start(self.directory.path()));
         self.wait_for_servers().await?;
-        for id in 1..=self.setup.datanodes {
+        for _ in 0..self.setup.datanodes {
             self.add_datanode().await?;
-            // The first datanode initializes the storage alone. When six did so at once, one timed out on MinIO and exited.
-            if id == 1 || id == self.setup.datanodes {
-                self.wait_for_datanodes().await?;
-            }
         }
-        Ok(())
+        self.wait_for_datanodes().await
     }
 
     /// Starts one more datanode.
@@ -176,18 +174,19 @@ impl World {
             None => None,
         };
         let addr = format!("{}:{}", place.host, free_port());
-        self.datanodes.push(Datanode { id, addr, place, process: None, storage_proxy });
+        self.datanodes.push(Datanode { id, addr, storage_place: LIVE, place, process: None, storage_proxy });
         self.start_datanode(self.datanodes.len() - 1);
         Ok(())
     }
 
     fn start_datanode(&mut self, index: usize) {
-        let Datanode { id, addr, place, storage_proxy, .. } = &self.datanodes[index];
+        let Datanode { id, addr, storage_place, place, storage_proxy, .. } = &self.datanodes[index];
         let launch = Launch {
             id: *id,
             addr,
             metasrv: self.metasrv_proxy.as_ref().map_or_else(|| self.addrs().join(","), Proxy::addr),
             server: storage_proxy.as_ref().map(Proxy::addr).or(self.storage.server()).unwrap_or_default(),
+            storage_place,
             namespace: place.namespace.as_deref(),
             directory: self.directory.path(),
             setup: &self.setup,

@@ -126,6 +126,17 @@ impl World {
         self.heal(target, outage).await.map(drop)
     }
 
+    /// Kills all replicas, erases etcd, and starts the replicas again.
+    pub async fn erase_metadata(&mut self) -> Result<(), String> {
+        (0..self.replicas.len()).try_for_each(|index| self.fail(Target::Replica(index), Outage::Kill))?;
+        self.etcd.erase().await;
+        for index in 0..self.replicas.len() {
+            self.restart(Target::Replica(index)).await?;
+            self.replicas[index].answers().await;
+        }
+        Ok(())
+    }
+
     /// Resets every connection to a replica's gRPC port, as a restarting load balancer does.
     pub fn reset_connections(&self, replica: usize) -> Result<(), String> {
         self.network.reset_connections(&self.replica_places[replica], self.replicas[replica].grpc_port)
