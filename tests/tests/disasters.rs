@@ -399,6 +399,7 @@ async fn a_backup_goes_to_a_directory_or_a_bucket_and_comes_back() {
         .await
         .fails(1, &["backups at", "secret key"]);
     datanode(&environment("live"), "storage backup --to s3:/typo").await.fails(64, &["--to"]);
+    datanode(&environment("live"), "storage backup --to s3://typo/a").await.fails(1, &["its name in --to"]);
     datanode(&environment("live"), &format!("storage restore --from {folder}"))
         .await
         .fails(1, &["it holds regions"]);

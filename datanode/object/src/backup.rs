@@ -26,6 +26,7 @@ use self::transfer::{Copier, persist, read_text, write};
 use crate::bucket::Bucket;
 use crate::catalog;
 use crate::error::Error;
+use crate::file_store::LOCKS;
 use crate::identity::{self, Marker};
 use crate::location::Location;
 
@@ -139,15 +140,23 @@ fn unusable(location: &Location, error: &Error) -> Error {
 /// Marks the destination as a place for backups, so that no datanode can start on it.
 async fn claim_destination(bucket: &Bucket, id: &str) -> Result<(), Error> {
     let marker = Marker::BackupsOf(id.to_owned());
-    let Some(found) = read_text(bucket, identity::PATH).await? else {
-        return write(bucket, identity::PATH, identity::serialize(&marker)?).await;
-    };
-    let what = match serde_json::from_str::<Marker>(&found) {
-        Ok(found) if found == marker => return Ok(()),
-        Ok(Marker::BackupsOf(other)) => format!("backups of another storage, {other}"),
-        Ok(Marker::Restoring(_)) | Err(_) => "a storage".to_owned(),
-    };
+    let other = first_name(bucket).await?;
+    let what =
+        match (read_text(bucket, identity::PATH).await?.map(|found| serde_json::from_str(&found)), other) {
+            (None, None) => return write(bucket, identity::PATH, identity::serialize(&marker)?).await,
+            (None, Some(name)) => format!("other data, such as {name}"),
+            (Some(Ok(Marker::BackupsOf(other))), _) if other == id => return Ok(()),
+            (Some(Ok(Marker::BackupsOf(other))), _) => format!("backups of another storage, {other}"),
+            (Some(Ok(Marker::Restoring(_)) | Err(_)), _) => "a storage".to_owned(),
+        };
     Err(Error::Invalid(format!("it holds {what}. Choose an empty prefix or directory")))
+}
+
+/// Returns the name of any object or folder at the top. The root of a new file system counts as empty.
+async fn first_name(bucket: &Bucket) -> Result<Option<String>, Error> {
+    let top = persist(bucket, || async { Ok(bucket.list_with_delimiter(None).await?) }).await?;
+    let names = top.objects.into_iter().map(|object| object.location).chain(top.common_prefixes);
+    Ok(names.map(String::from).find(|name| ![LOCKS, "lost+found"].contains(&name.as_str())))
 }
 
 fn check_damage(damage: &BTreeMap<RegionId, String>) -> Result<(), Error> {

@@ -106,7 +106,8 @@ where
 
 /// A server that has never answered is probably misconfigured. But SeaweedFS holds all writes for its first 15 s.
 fn may_pass(bucket: &Bucket, why: &str, attempt: u32) -> bool {
-    !diagnosis::is_full(why) && (bucket.health().has_answered() || (attempt == 1 && why == diagnosis::SILENT))
+    !(diagnosis::is_full(why) || diagnosis::is_missing_bucket(why))
+        && (bucket.health().has_answered() || (attempt == 1 && why == diagnosis::SILENT))
 }
 
 /// Returns the result of a conditional put, or `None` if its condition failed.

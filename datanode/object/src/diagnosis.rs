@@ -46,6 +46,11 @@ pub(crate) fn is_full(message: &str) -> bool {
     message.contains(FULL)
 }
 
+/// Returns whether a message says that the bucket does not exist.
+pub(crate) fn is_missing_bucket(message: &str) -> bool {
+    message.contains(explain("NoSuchBucket"))
+}
+
 /// Returns whether the server has refused the request because of its rate.
 pub(crate) fn is_throttled(error: &Error) -> bool {
     message(error).starts_with(THROTTLED)

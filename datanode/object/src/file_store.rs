@@ -21,7 +21,7 @@ use object_store::{
 use crate::diagnosis::transient;
 
 /// The folder of the lock files. Objects share 256 of them.
-const LOCKS: &str = "locks";
+pub(crate) const LOCKS: &str = "locks";
 
 /// The time for which a swap waits for a lock. Its holder may be a stopped process.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);

@@ -209,6 +209,9 @@ pub async fn run(session: &Session, args: RecoverArgs, global: &GlobalArgs) -> R
     }
     match (plan.has_work(), &plan.installation) {
         (false, _) if plan.check_blocked().is_err() => {}
+        (false, _) if !plan.warnings.is_empty() => {
+            print_stderr("there is nothing to recover from these storages")
+        }
         (false, _) => print_stderr("the metadata matches the storage; there is nothing to recover"),
         (true, None) => print_stderr("recovered: the metadata matches the storage"),
         (true, Some(_)) => print_stderr(

@@ -250,6 +250,8 @@ async fn damage_and_mistaken_places_are_named() {
     fails(restore(&backups.location(), &world.location(), &options).await, "it holds regions");
     fails(restore(&backups.location(), &backups.location(), &options).await, "it holds backups");
     let other = World::new();
+    other.store.put(&"photos/a".into(), "1".into()).await.unwrap();
+    fails(back_up(&world, &other).await, "other data, such as photos");
     other.process().await;
     fails(back_up(&other, &backups).await, "another storage");
     let refused = ObjectRegions::connect(&backups.location(), backups.options()).await.err().unwrap();

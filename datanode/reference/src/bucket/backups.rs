@@ -77,8 +77,9 @@ pub(super) async fn backup(flags: BackupFlags) -> Result<(), CommandFailure> {
     options.verify_all = flags.verify_all;
     options.without_regions = flags.without_region.into_iter().map(RegionId).collect();
     eprintln!("backing up {source} to {destination}");
-    let report =
-        datanode_object::backup(&source, &destination, &options).await.map_err(|error| error.to_string())?;
+    let report = datanode_object::backup(&source, &destination, &options)
+        .await
+        .map_err(naming("--to", &destination))?;
     let text = format!(
         "Backup {} is complete and verified. Copied {}.\n",
         describe(&report),
@@ -94,20 +95,28 @@ pub(super) async fn restore(flags: RestoreFlags) -> Result<(), CommandFailure> {
     options.name = flags.backup;
     let text = if flags.dry_run {
         let report =
-            datanode_object::verify_backup(&source, &options).await.map_err(|error| error.to_string())?;
+            datanode_object::verify_backup(&source, &options).await.map_err(naming("--from", &source))?;
         format!("Backup {} is intact. Nothing was changed.\n", describe(&report))
     } else {
         let destination = location(&flags.bucket)?;
         eprintln!("restoring from {source} to {destination}");
         let report = datanode_object::restore(&source, &destination, &options)
             .await
-            .map_err(|error| error.to_string())?;
+            .map_err(naming("--from", &source))?;
         format!(
             "Restored backup {}.\nStart the datanodes on {destination}, and run: metactl recover\n",
             describe(&report)
         )
     };
     print(text.as_bytes()).map(drop)
+}
+
+/// Makes an error about the place of the backups name that place's flags, instead of those of the storage.
+fn naming<E: ToString>(flag: &str, place: &Location) -> impl FnOnce(E) -> String {
+    move |error| match error.to_string() {
+        text if text.contains(&format!("{place} cannot be used")) => text.replace("--storage", flag),
+        text => text,
+    }
 }
 
 fn describe(report: &BackupReport) -> String {
