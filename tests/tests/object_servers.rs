@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use datanode::RegionServer as _;
@@ -70,13 +70,17 @@ async fn ten_datanodes_start_together_on_seaweedfs() {
     }
 }
 
-/// The mock fails every ninth request, as a server does that such a start overloads.
+/// The mock throttles every ninth request, and fails all updates for a second, as a server does that such a start overloads.
 #[tokio::test(flavor = "multi_thread")]
 async fn ten_datanodes_start_together_on_an_overloaded_server() {
     let Some((server, _directory)) = server().await else { return };
-    let requests = AtomicUsize::new(0);
-    let rule = move |_: &Head| {
-        if requests.fetch_add(1, Relaxed) % 9 == 8 { Answer::error(503, "SlowDown") } else { Answer::Forward }
+    let (requests, first_update) = (AtomicUsize::new(0), OnceLock::new());
+    let rule = move |head: &Head| match head.header("if-match") {
+        Some(_) if first_update.get_or_init(Instant::now).elapsed() < Duration::from_secs(1) => {
+            Answer::error(500, "InternalError")
+        }
+        _ if requests.fetch_add(1, Relaxed) % 9 == 8 => Answer::error(503, "SlowDown"),
+        _ => Answer::Forward,
     };
     ten_start_together(&Gateway::start(server.addr(), None, rule).await.endpoint).await;
 }

@@ -23,7 +23,7 @@ pub async fn run(old: &Programs, new: &Programs) {
     let [unnamed, users] = ["unnamed", "users"].map(Ledger::new);
     cluster.connected(&[1]).await;
     user.metactl("balance off").await;
-    let id = user.metactl("keyspace create unnamed --hash --regions 2 --wait --yes").await["id"].to_string();
+    user.metactl("keyspace create unnamed --hash --regions 2 --wait --yes").await;
     user.metactl("keyspace create users --range --at m --wait --yes").await;
     unnamed.write_all(&addrs).await.expect("writes");
     cluster.start_datanode(2);
@@ -50,11 +50,9 @@ pub async fn run(old: &Programs, new: &Programs) {
     cluster.start_replica(0);
     cluster.replicas[0].answers().await;
     let plan = user.attempt("recover --dry-run").await;
-    assert!(
-        plan.code == 5 && plan.said.contains(&format!("--name {}=NAME", id.trim_matches('"'))),
-        "{plan:?}"
-    );
-    user.metactl(&format!("recover --name {}=unnamed --yes", id.trim_matches('"'))).await;
+    let id = plan.said.split("--name ").nth(1).and_then(|rest| rest.split_once("=NAME"));
+    let (id, _) = id.filter(|_| plan.code == 5).unwrap_or_else(|| panic!("{plan:?}"));
+    user.metactl(&format!("recover --name {id}=unnamed --yes")).await;
     for ledger in [unnamed, users] {
         ledger.assert_intact(&addrs, now()).await;
     }
