@@ -237,7 +237,7 @@ impl Chronicle {
 
     fn observe_nodes(&mut self, at: Duration, seen: &Observation) {
         let (Some(leader), Some(nodes)) = (&seen.leader, seen.current_nodes()) else { return };
-        let now: BTreeMap<u64, bool> = nodes.iter().map(|node| (node.id, node.connected)).collect();
+        let mut now: BTreeMap<u64, bool> = nodes.iter().map(|node| (node.id, node.connected)).collect();
         let connected = now.values().filter(|connected| **connected).count();
         let mut told = Vec::new();
         match &self.connections {
@@ -246,6 +246,8 @@ impl Chronicle {
             }
             NodeConnections::Waiting => return,
             NodeConnections::Tracking(before) => {
+                // The leader lists a new datanode once it is registered, which is before its stream is connected.
+                now.retain(|id, connected| *connected || before.contains_key(id));
                 for (id, connected) in &now {
                     let what = match (before.get(id), connected) {
                         (None, true) => "joined",

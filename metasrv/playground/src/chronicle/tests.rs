@@ -172,3 +172,15 @@ fn filling_a_new_datanode_is_reported_once() {
     let events: Vec<String> = (0..10).flat_map(|_| story.observe(&seen)).collect();
     assert_eq!(events, ["datanode 3 now has 1 of 4 regions"]);
 }
+
+#[test]
+fn a_datanode_that_is_listed_before_it_connects_joins() {
+    let mut story = ChronicleFixture::new();
+    let mut seen = observation(Some(("m1", 1)), 4, [true, true]);
+    story.observe(&seen);
+    let new = ObservedDatanode { id: 3, regions: 0, writable: 0, connected: false, ..seen.nodes[0].clone() };
+    seen.nodes.push(new);
+    assert_eq!(story.observe(&seen), Vec::<String>::new());
+    seen.nodes[2].connected = true;
+    assert_eq!(story.observe(&seen), ["datanode 3 joined"]);
+}
