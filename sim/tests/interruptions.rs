@@ -7,7 +7,7 @@
 
 use std::process::Command;
 
-use metasrv_core::guard::Rule;
+use metasrv_core::guard::{Rule, Safeguard};
 use metasrv_sim::interruptions::mutations;
 
 /// Runs the program, requires success, and returns its output.
@@ -24,8 +24,9 @@ fn run(program: &str, arguments: &[&str]) -> String {
 
 #[test]
 fn every_rule_has_a_mutation_and_the_page_lists_it() {
-    for rule in Rule::INTERRUPTIONS {
-        assert!(mutations::ALL.iter().any(|mutation| mutation.without.contains(rule)), "{rule:?}");
+    let safeguards = Safeguard::INTERRUPTIONS.iter().map(|rule| rule.name());
+    for rule in Rule::INTERRUPTIONS.iter().map(|rule| rule.name()).chain(safeguards) {
+        assert!(mutations::ALL.iter().any(|mutation| mutation.without.contains(&rule)), "{rule:?}");
     }
     let page = include_str!("../README.md");
     for mutation in mutations::ALL {

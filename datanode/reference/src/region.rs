@@ -33,7 +33,7 @@ use datanode::fencing::{Pauses, Point};
 use datanode::{
     BootTime, Clock as _, Epoch, KeyRange, NotWritable, RegionId, Served, SystemClock, WriteGuard,
 };
-use metasrv_core::guard::{self, Rule};
+use metasrv_core::guard::{self, Rule, Safeguard};
 
 use super::content::{RegionContent, ScannedPage};
 use super::error::{KeyValueError, is_disk_full, storage_error};
@@ -175,6 +175,7 @@ impl RegionStore {
     }
 
     fn check_served(&self, served: Option<Served>, stored: Served) -> Result<(), KeyValueError> {
+        let served = served.filter(|_| Safeguard::OpenChecksServed.is_enabled());
         let Some(served) = served.filter(|served| served.is_missing_from(stored)) else { return Ok(()) };
         let (region, folder) = (self.region, self.segments.folder().display());
         Err(KeyValueError::Behind(match stored.epoch {

@@ -9,34 +9,36 @@
 //! A rule names a single check in the code. If two checks prevent the same fault, removing either alone is
 //! undetectable, so neither is named here. `proof/README.md` lists those checks.
 //!
+//! [`Rule`] was released as an exhaustive enum and cannot grow, so further rules are variants of [`Safeguard`].
+//!
 //! In the descriptions, TTL is the length of the leader's election lease, L is the length of a region's
 //! lease, and ρ is the bound on clock drift. A set renewal renews all the regions of a datanode at once.
 
 macro_rules! rules {
-    ($($(#[$doc:meta])* $group:ident { $($name:ident = $says:literal,)* })*) => {
-        /// A safety rule that mutation testing can disable.
+    ($(#[$meta:meta])* enum $rules:ident; $($(#[$doc:meta])* $group:ident { $($name:ident = $says:literal,)* })*) => {
+        $(#[$meta])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-        pub enum Rule {
+        pub enum $rules {
             $($(#[doc = $says] $name,)*)*
         }
 
-        impl Rule {
+        impl $rules {
             /// Every safety rule, in declaration order.
-            pub const ALL: &'static [Rule] = &[$($(Rule::$name),*),*];
+            pub const ALL: &'static [$rules] = &[$($($rules::$name),*),*];
 
-            $($(#[$doc])* pub const $group: &'static [Rule] = &[$(Rule::$name),*];)*
+            $($(#[$doc])* pub const $group: &'static [$rules] = &[$($rules::$name),*];)*
 
             /// Returns the name of the rule's enum variant.
-            pub fn name(self) -> &'static str {
+            pub const fn name(self) -> &'static str {
                 match self {
-                    $($(Rule::$name => stringify!($name),)*)*
+                    $($($rules::$name => stringify!($name),)*)*
                 }
             }
 
             /// Returns a one-line description of the rule.
             pub fn says(self) -> &'static str {
                 match self {
-                    $($(Rule::$name => $says,)*)*
+                    $($($rules::$name => $says,)*)*
                 }
             }
         }
@@ -44,6 +46,8 @@ macro_rules! rules {
 }
 
 rules! {
+    /// A safety rule that mutation testing can disable.
+    enum Rule;
     /// Rules whose removal the model checker detects.
     MODEL {
         LeadershipIsShort = "a leader shortens its election lease to TTL·(1−ρ)/(1+ρ), to allow for clock drift",
@@ -141,6 +145,28 @@ rules! {
     }
 }
 
+rules! {
+    /// A further rule that mutation testing can disable.
+    #[doc(hidden)]
+    #[non_exhaustive]
+    enum Safeguard;
+    /// Rules that the interruption test checks on a real storage.
+    INTERRUPTIONS {
+        OpenChecksServed = "the reference storage refuses to open or copy a region that lacks its last served state",
+    }
+}
+
+impl Safeguard {
+    /// Returns whether the code that implements the rule should run. Always true without the `mutations` feature.
+    #[inline(always)]
+    pub fn is_enabled(self) -> bool {
+        #[cfg(feature = "mutations")]
+        return !removed::is_named(self.name());
+        #[cfg(not(feature = "mutations"))]
+        true
+    }
+}
+
 /// Returns whether the code that implements a rule should run. Always true without the `mutations` feature.
 #[inline(always)]
 pub fn enabled(rule: Rule) -> bool {
@@ -188,10 +214,7 @@ mod removed {
     /// Marker for "[`remove`] was never called", in which case `METASRV_WITHOUT` selects the disabled rules.
     const UNKNOWN: u32 = u32::MAX - 1;
 
-    static NAMED: LazyLock<Vec<Rule>> = LazyLock::new(|| {
-        let names = std::env::var("METASRV_WITHOUT").unwrap_or_default();
-        Rule::ALL.iter().copied().filter(|rule| names.split(',').any(|name| name == rule.name())).collect()
-    });
+    static NAMED: LazyLock<String> = LazyLock::new(|| std::env::var("METASRV_WITHOUT").unwrap_or_default());
     static REMOVED: AtomicU32 = AtomicU32::new(UNKNOWN);
     static DRIFT_PERCENT: AtomicU32 = AtomicU32::new(0);
     static EXERCISED: [AtomicBool; Rule::ALL.len()] = [const { AtomicBool::new(false) }; Rule::ALL.len()];
@@ -241,9 +264,13 @@ mod removed {
         if is_removed(rule) { without } else { value }
     }
 
+    pub(super) fn is_named(rule: &str) -> bool {
+        NAMED.split(',').any(|name| name == rule)
+    }
+
     fn is_removed(rule: Rule) -> bool {
         match REMOVED.load(Ordering::Relaxed) {
-            UNKNOWN => NAMED.contains(&rule),
+            UNKNOWN => is_named(rule.name()),
             removed => removed == rule as u32,
         }
     }
