@@ -157,6 +157,12 @@ fn chain_faults(
     faults
 }
 
+/// Returns the fault of a loaded certificate that is not valid for `host`.
+pub(crate) fn material_host_fault(material: &TlsMaterial, host: &str) -> Option<Fault> {
+    let (chain, _) = material.own.as_ref()?;
+    host_fault(&EndEntityCert::try_from(chain.first()?).ok()?, host)
+}
+
 fn host_fault(certificate: &EndEntityCert<'_>, host: &str) -> Option<Fault> {
     let bare = host.trim_matches(['[', ']']);
     let Ok(name) = ServerName::try_from(bare) else {

@@ -22,6 +22,7 @@ use tokio_rustls::rustls::{ClientConfig, SupportedProtocolVersion};
 use crate::dial::dialed;
 use crate::files::{TlsError, TlsFiles, TlsMaterial, format_error_chain};
 use crate::reload::Reloading;
+use crate::{resolve, validity};
 
 static DEFAULT_TLS_VERSIONS: [&SupportedProtocolVersion; 1] = [&TLS13];
 static ETCD_TLS_VERSIONS: [&SupportedProtocolVersion; 2] = [&TLS13, &TLS12];
@@ -130,10 +131,17 @@ impl ClientTls {
     /// # Errors
     /// The TCP connection fails, or [`ClientTls::connect`] does.
     pub async fn open(&self, host: &str, port: u16) -> io::Result<TlsStream<TcpStream>> {
-        let stream = TcpStream::connect((dialed(host).trim_matches(['[', ']']), port)).await?;
+        let addresses = resolve::host(dialed(host).trim_matches(['[', ']']), port).await?;
+        let stream = TcpStream::connect(&*addresses).await?;
         stream.set_nodelay(true)?;
         self.connect(host, stream).await
     }
+}
+
+/// Returns the expiry time of the certificate that the server has presented.
+#[doc(hidden)]
+pub fn server_expiry<IO>(stream: &TlsStream<IO>) -> Option<SystemTime> {
+    stream.get_ref().1.peer_certificates()?.iter().filter_map(|der| validity::expiry_time(der)).min()
 }
 
 fn build_client_config(

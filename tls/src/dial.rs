@@ -16,13 +16,14 @@ use async_trait::async_trait;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UdpSocket, lookup_host};
+use tokio::net::{TcpStream, UdpSocket};
 use tokio_rustls::rustls::pki_types::DnsName;
 use tonic::codegen::{BoxFuture, Service, StdError};
 use tonic::transport::{Channel, Endpoint, Error, Uri};
 
 use crate::client::{ClientTls, Connector as TlsConnector};
 use crate::deferred_close::DeferredClose;
+use crate::resolve::{self, Resolver};
 
 /// A bidirectional byte stream.
 pub trait Wire: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -156,7 +157,7 @@ impl Dialer {
         if let Some(network) = &self.network {
             return network.datagrams(addr).await;
         }
-        let found: Vec<_> = lookup_host(dialed(addr)).await?.collect();
+        let found = resolve::address(dialed(addr)).await?;
         let peer = found.get(attempt % found.len().max(1)).ok_or(io::ErrorKind::NotFound)?;
         let socket = UdpSocket::bind(if peer.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).await?;
         socket.connect(peer).await?;
@@ -169,7 +170,7 @@ impl Dialer {
     /// The TCP connection fails.
     pub async fn connect(&self, addr: &str) -> io::Result<Connection> {
         match &self.network {
-            None => Ok(Box::new(TcpStream::connect(dialed(addr)).await?)),
+            None => Ok(Box::new(TcpStream::connect(&*resolve::address(dialed(addr)).await?).await?)),
             Some(network) => network.connect(addr).await,
         }
     }
@@ -203,8 +204,8 @@ fn without_name_prefix(endpoint: &Endpoint) -> Cow<'_, Endpoint> {
 }
 
 /// Returns hyper's TCP connector, which resolves the host name and tries each address in turn.
-fn tcp_connector(endpoint: &Endpoint) -> HttpConnector {
-    let mut connector = HttpConnector::new();
+fn tcp_connector(endpoint: &Endpoint) -> HttpConnector<Resolver> {
+    let mut connector = HttpConnector::new_with_resolver(Resolver);
     connector.enforce_http(false);
     connector.set_nodelay(true);
     connector.set_connect_timeout(endpoint.get_connect_timeout());

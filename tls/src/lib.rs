@@ -14,6 +14,8 @@ pub mod incoming;
 mod listen;
 pub mod pem;
 mod reload;
+#[doc(hidden)]
+pub mod resolve;
 pub mod server;
 mod validity;
 

@@ -2,11 +2,13 @@
 //!
 //! Each new connection checks for changes. That costs three `stat` calls, which is little next to a
 //! handshake. If the new files are invalid, or do not match because only one has been written yet, the
-//! previous configuration stays in use and one warning is logged.
+//! previous configuration stays in use and one warning is logged. The same applies to a new certificate
+//! that has expired or lacks the advertised name.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::SystemTime;
 
+use crate::certificate_check::material_host_fault;
 use crate::files::{FileStamps, TlsError, TlsFiles, TlsMaterial};
 
 type BuildConfig<T> = Box<dyn Fn(TlsMaterial) -> Result<T, TlsError> + Send + Sync>;
@@ -15,6 +17,8 @@ type BuildConfig<T> = Box<dyn Fn(TlsMaterial) -> Result<T, TlsError> + Send + Sy
 pub(crate) struct Reloading<T> {
     files: TlsFiles,
     make: BuildConfig<T>,
+    /// The name that a new certificate must have. Set only if the first certificate has it.
+    host: OnceLock<String>,
     state: Mutex<State<T>>,
 }
 
@@ -38,8 +42,26 @@ impl<T> Reloading<T> {
         Ok(Reloading {
             files,
             make: Box::new(make),
+            host: OnceLock::new(),
             state: Mutex::new(State { current, expires_at: ends, stamps }),
         })
+    }
+
+    /// Refuses later certificates that are not valid for `host`, unless the present one is not valid for it either.
+    pub(crate) fn require_host(&self, host: &str) {
+        if self.files.load().is_ok_and(|material| material_host_fault(&material, host).is_none()) {
+            self.host.get_or_init(|| host.to_owned());
+        }
+    }
+
+    /// Fails if peers would reject the new certificate. `current` is the expiry time of the one in use.
+    fn check_replacement(&self, material: &TlsMaterial, current: Option<SystemTime>) -> Result<(), TlsError> {
+        let now = Some(SystemTime::now());
+        if material.expires_at.is_some() && material.expires_at < now && current > now {
+            return Err(TlsError::Unfit("the new certificate has expired".to_owned()));
+        }
+        let fault = self.host.get().and_then(|host| material_host_fault(material, host));
+        fault.map_or(Ok(()), |fault| Err(TlsError::Unfit(format!("the new certificate {}", fault.why))))
     }
 
     /// Reloads the files if they have changed. Returns the current configuration and the expiry time of this
@@ -51,6 +73,7 @@ impl<T> Reloading<T> {
         if stamps != state.stamps {
             state.stamps = stamps;
             let read = self.files.load().and_then(|material| {
+                self.check_replacement(&material, state.expires_at)?;
                 let ends = material.expires_at;
                 Ok(((self.make)(material)?, ends))
             });

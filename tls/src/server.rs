@@ -44,6 +44,12 @@ impl ServerTls {
         Ok(ServerTls { reloading: Arc::new(reloading) })
     }
 
+    /// Keeps the present certificate if a reload finds one that is not valid for `host`.
+    #[doc(hidden)]
+    pub fn require_host(&self, host: &str) {
+        self.reloading.require_host(host);
+    }
+
     /// Returns the expiry time of the server's certificate.
     pub fn expires_at(&self) -> Option<SystemTime> {
         self.reloading.current().1
