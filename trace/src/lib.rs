@@ -7,6 +7,9 @@
 mod context;
 pub mod export;
 mod span;
+#[cfg(feature = "export")]
+#[doc(hidden)]
+pub mod stderr;
 
 pub use context::{Context, KEY};
 pub use span::{call_span, context_of, join, message_span};
