@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { clock, spaced, typedTime } from "./format.js";
 import { ask } from "./live.js";
-import { answered, card, command, filters, link, nodeLink, notice, pager, prose, regionLink, table } from "./parts.js";
+import { answered, card, command, filters, link, nodeLink, notice, pager, regionLink, table, verbatim } from "./parts.js";
 
 const actor = (event) => `${event.actor ?? "unknown"}${event.via ? ` via ${event.via}` : ""}`;
 const time = ({ at }) => h("time", { datetime: at }, at && clock(at));
@@ -13,7 +13,7 @@ export function groups({ items, next, partial, stale_because }, none = "There ar
   if (!items) return h("p.dim", "Loading…");
   const item = (group) => {
     const what = h("p", link(`history/${group.group}`, {}, group.what), group.actor !== "metasrv" && h("span.dim", ` by ${actor(group)}`));
-    return h("li", { key: group.group }, time(group), h("div", what, h("p.dim", prose(group.why))));
+    return h("li", { key: group.group }, time(group), h("div", what, h("p.dim", verbatim(group.why))));
   };
   return [
     stale_because && h("p.dim", { title: stale_because }, "Newer events may be missing, because the store cannot be read."),

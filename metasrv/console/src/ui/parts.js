@@ -32,9 +32,15 @@ export const badge = (state, text = spaced(state)) => h("span.state", { class: t
 
 export const writerBadge = (writer) => badge(writer, writer === "none" ? "no writer" : spaced(writer) || "unknown");
 
-/** Renders a message from the server, in which backticks enclose code. Right-to-left text in it cannot reorder its neighbours. */
+/** Matches a quoted key, a quoted reason, or code. */
+const QUOTED = /((?<!\w)'(?:'\\''|[^'])*'|"[^"]*"|`[^`]+`)/;
+
+/** Renders text as it is. Right-to-left text in it cannot reorder its neighbours. */
+export const verbatim = (text) => text && h("bdi", { dir: "ltr" }, text);
+
+/** Renders a message from the server, in which backticks enclose code, except in a user's quoted text. */
 export const prose = (text) =>
-  text && h("bdi", { dir: "ltr" }, text.split(/`([^`]+)`/).map((part, index) => index % 2 ? h("code", part) : part));
+  text && verbatim(text.split(QUOTED).map((part, index) => index % 2 && part[0] === "`" ? h("code", part.slice(1, -1)) : part));
 export const sentence = (text) => prose(capital(text).replace(/(?<![.?])$/, "."));
 
 /** Renders the bounds of a key range. The end is exclusive. */
