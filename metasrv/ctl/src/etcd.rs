@@ -83,6 +83,8 @@ pub async fn run(command: EtcdCommand, format: Format) -> Result<(), Failure> {
         StoreError::Refused { .. } => Failure::new(Exit::Refused, error.to_string()).with_advice(
             "Maintenance needs etcd's root role. Pass such a user in --etcd-user and --etcd-password-file.",
         ),
+        StoreError::OutOfSpace => Failure::new(Exit::Refused, "etcd is still full: its live data exceeds its quota".to_owned())
+            .with_advice("Restart etcd with a higher --quota-backend-bytes, or delete keys of its other users. Then run this command again."),
         error => store::store_failure(error),
     })?;
     if reclaimed.skipped_members > 0 {

@@ -11,6 +11,9 @@ use crate::store::StoreError;
 /// size of 8 GiB.
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// Lifetime of the lease that tests whether etcd accepts writes.
+const TEST_LEASE_SECONDS: i64 = 2;
+
 /// The result of [`reclaim_space`].
 #[non_exhaustive]
 pub struct Reclaimed {
@@ -36,10 +39,11 @@ pub struct ReclaimedMember {
 }
 
 /// Compacts etcd up to its current revision, defragments the members, and clears the `NOSPACE` alarms. Safe to
-/// repeat. A member serves no requests while it is defragmented, so the members take turns.
+/// repeat. A member serves no requests while it is defragmented, so the members take turns. Ends with a test write on
+/// each member.
 ///
 /// # Errors
-/// Fails at the first step that fails. The alarms then stay raised.
+/// Fails at the first step that fails, and with [`StoreError::OutOfSpace`] if the live data exceeds the quota.
 pub async fn reclaim_space(members: &Members) -> Result<Reclaimed, StoreError> {
     let connection = EtcdConnection::new(members)?;
     let list = |mut client: Client| async move { client.member_list().await };
@@ -47,12 +51,19 @@ pub async fn reclaim_space(members: &Members) -> Result<Reclaimed, StoreError> {
     let revision = connection.call_with_retry("status", CALL_TIMEOUT, status).await?;
     let revision = revision.header().map_or(0, etcd_client::ResponseHeader::revision);
     let before = connection.statuses().await;
-    let compact = |mut client: Client| async move {
-        client.compact(revision, Some(CompactionOptions::new().with_physical())).await
-    };
-    match connection.call_once("compact", STEP_TIMEOUT, compact).await {
-        Ok(_) | Err(StoreError::Compacted { .. }) => {}
-        Err(error) => return Err(error),
+    // etcd waits for a compaction only on the member that got the call, and accepts each revision once. Each member
+    // therefore gets its own call, and the last one has the current revision.
+    let revisions = (0..).map(|back| revision - back).take(before.len()).collect::<Vec<i64>>();
+    for ((endpoint, _), revision) in
+        before.iter().zip(revisions.into_iter().rev()).filter(|(_, revision)| *revision > 0)
+    {
+        let compact = |mut client: Client| async move {
+            client.compact(revision, Some(CompactionOptions::new().with_physical())).await
+        };
+        match connection.call_member("compact", endpoint, STEP_TIMEOUT, compact).await {
+            Ok(_) | Err(StoreError::Compacted { .. }) => {}
+            Err(error) => return Err(error),
+        }
     }
     let mut defragmented = Vec::new();
     for (endpoint, before) in before {
@@ -67,11 +78,17 @@ pub async fn reclaim_space(members: &Members) -> Result<Reclaimed, StoreError> {
             bytes_after: size(&after),
         });
     }
+    let cleared_alarms = clear_alarms(&connection).await?;
+    for member in &defragmented {
+        // Each member checks a new lease against its own quota, and a lease leaves no key behind.
+        let write = |mut client: Client| async move { client.lease_grant(TEST_LEASE_SECONDS, None).await };
+        connection.call_member("test write", &member.endpoint, CALL_TIMEOUT, write).await?;
+    }
     Ok(Reclaimed {
         revision,
         skipped_members: cluster.members().len().saturating_sub(defragmented.len()),
         members: defragmented,
-        cleared_alarms: clear_alarms(&connection).await?,
+        cleared_alarms,
     })
 }
 
