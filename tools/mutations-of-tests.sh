@@ -98,6 +98,18 @@ try EvacuationLeavesZone metasrv-control fleet::impairment::regions_go_to_anothe
 try NoThirdDatanode metasrv-control fleet::impairment::a_region_that_hangs
 try EvacueesGoBack metasrv-control fleet::impairment::a_region_that_hangs
 try ProbationHolds metasrv-control fleet::impairment::a_flapping_datanode
+try SuspectsOpenApart metasrv-core quarantine
+try OtherDeathsExcuse metasrv-core quarantine
+try LastDatanodeIsSpared metasrv-control fleet::quarantine::without_a_supervisor
+try QuarantineIsStored metasrv-control fleet::quarantine::a_new_leader
+try CopiesWaitForWriter metasrv-control fleet::quarantine::followers_are_held
+try CopiesQuarantine metasrv-control fleet::quarantine::a_copy_that
+try FailuresQuarantine metasrv-control fleet::quarantine::damaged_regions
+try ReachedPortsAreStored metasrv-control fleet::impairment::ports_that_an_earlier
+try RequestsShowFirewall metasrv-control fleet::impairment::successful_requests
+try FailedRequestsImpair metasrv-control fleet::impairment::failing_requests
+try RecentLossesCount metasrv-control fleet::capacity::the_brake_counts
+try TargetIsHeard metasrv-control fleet::capacity::no_region_goes
 
 # The model or the simulation sees these rules too. The procedure runner's tests must notice them in the real control loop.
 for pair in UndoRaisesEpoch:faults SourceIsWaitedFor:faults GapIsWithheld:faults UnknownIsSettled:faults WritesCompareRevisions:undone; do

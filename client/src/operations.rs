@@ -12,8 +12,9 @@ use metasrv_proto::admin::{
     FencingRequest, FencingResponse, GetBalanceRequest, GetBalanceResponse, GetFailoverRequest,
     GetFailoverResponse, ListEventsRequest, ListProceduresRequest, ListProceduresResponse,
     MigrateRegionRequest, MigrateRegionResponse, RebalanceRequest, RebalanceResponse, RecoverRequest,
-    RecoverResponse, SetBalanceRequest, SetFailoverRequest, SetFollowersRequest, SetFollowersResponse,
-    SetMaintenanceRequest, UnpinRegionsRequest, UnpinRegionsResponse,
+    RecoverResponse, RetryRegionsRequest, RetryRegionsResponse, SetBalanceRequest, SetFailoverRequest,
+    SetFollowersRequest, SetFollowersResponse, SetMaintenanceRequest, UnpinRegionsRequest,
+    UnpinRegionsResponse,
 };
 use tonic::transport::Channel;
 use tonic::{Response, Status};
@@ -178,6 +179,15 @@ impl OperationsClient {
     ) -> Result<UnpinRegionsResponse, ClientError> {
         let call = async |mut stub: Stub<TracedChannel>| stub.unpin_regions(request.clone()).await;
         self.call_leader("unpin regions", Idempotency::Idempotent, call).await
+    }
+
+    /// Retries quarantined regions now. Does not wait for the result.
+    pub async fn retry_regions(
+        &self,
+        request: RetryRegionsRequest,
+    ) -> Result<RetryRegionsResponse, ClientError> {
+        let call = async |mut stub: Stub<TracedChannel>| stub.retry_regions(request.clone()).await;
+        self.call_leader("retry regions", Idempotency::Idempotent, call).await
     }
 
     /// Sets the wanted number of followers of regions outside any keyspace. Returns once the setting is

@@ -12,6 +12,7 @@ mod range_index;
 pub(crate) mod read_guard;
 pub(crate) mod region_lease;
 pub(crate) mod region_report;
+pub(crate) mod requests;
 pub(crate) mod write_guard;
 pub(crate) mod write_health;
 pub(crate) mod write_progress;

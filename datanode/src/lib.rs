@@ -97,6 +97,8 @@
 //! | receive the epoch, range and take-over in one call | [`RegionServer::open_for_writing`] |
 //! | release a region after a disk failure | [`RegionAliveKeeper::give_up`] |
 //! | have regions leave a datanode whose storage hangs | [`StorageCheck`], [`RegionAliveKeeper::write_health`] |
+//! | have `metactl status` report failing requests | [`RegionAliveKeeper::track_request`], [`RegionAliveKeeper::set_damage`] |
+//! | stop a rolling restart at a process that cannot serve | [`RegionAliveKeeper::readiness_obstacle`] |
 //! | limit the number of regions | [`HeartbeatTaskOptions::with_max_regions`] |
 //! | move regions away on SIGTERM | [`HeartbeatTask::shutdown`] |
 //! | recover from a crash without waiting for leases | [`supervise`], [`DataDirectory`] |
@@ -141,6 +143,7 @@ pub use lease::followers::guard::{FollowerGuard, NotFollowing};
 pub use lease::key_admission::NotAdmitted;
 pub use lease::read_guard::{NotConfirmed, ReadGuard};
 pub use lease::region_lease::RegionLeaseHandle;
+pub use lease::requests::{RequestKind, TrackedRequest};
 pub use lease::write_guard::{NotWritable, WriteGuard};
 pub use lease::write_health::WriteHealth;
 pub use metasrv_client::{

@@ -105,7 +105,7 @@ groups:
           description: 'If a datanode dies now, its regions stay without a writer. Run `metactl failover show`.'
           runbook_url: docs/runbook.md#metasrvfailoverspaused
       - alert: MetasrvConditionBad
-        expr: 'max by (job, namespace, cluster, env, installation, condition) (metasrv_conditions{condition!~"duplicate_replica_name|replica_too_old|storage_not_named|etcd_version|storage_changed|storage_copied|keyspace_spans_storages|no_successor|outside_zones|port_unreachable|node_impaired|writes_stuck|storage_down|fleet_uneven|balance_blocked|lease_bound_datanodes|sharding_fails|restore_unconfirmed|followers_missing|followers_unsupported"}) > 0'
+        expr: 'max by (job, namespace, cluster, env, installation, condition) (metasrv_conditions{condition!~"duplicate_replica_name|replica_too_old|storage_not_named|etcd_version|storage_changed|storage_copied|keyspace_spans_storages|no_successor|outside_zones|port_unreachable|node_impaired|writes_stuck|storage_down|fleet_uneven|balance_blocked|lease_bound_datanodes|sharding_fails|restore_unconfirmed|followers_missing|followers_unsupported|requests_fail|region_quarantined|etcd_member_down|certificate_expires|name_lookup_slow|store_limits"}) > 0'
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -287,3 +287,51 @@ groups:
           summary: '{{ $value }} followers are not warm.'
           description: 'Followers have been missing for half an hour. A region without a warm follower fails over cold.'
           runbook_url: docs/runbook.md#metasrvfollowersmissing
+      - alert: MetasrvRequestsFail
+        expr: 'max by (job, namespace, cluster, env, installation) (metasrv_conditions{condition="requests_fail"}) > 0'
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Requests fail on {{ $value }} datanodes.'
+          description: 'These datanodes still send heartbeats. Run `metactl status` for the error.'
+          runbook_url: docs/runbook.md#metasrvrequestsfail
+      - alert: MetasrvRegionQuarantined
+        expr: 'max by (job, namespace, cluster, env, installation) (metasrv_conditions{condition="region_quarantined"}) > 0'
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $value }} regions are quarantined.'
+          description: 'Datanodes died while they opened these regions, or several datanodes failed to open them. Run `metactl status`.'
+          runbook_url: docs/runbook.md#metasrvregionquarantined
+      - alert: MetasrvEtcdMemberDown
+        expr: 'max by (job, namespace, cluster, env, installation) (metasrv_conditions{condition="etcd_member_down"}) > 0'
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $value }} members of etcd do not respond.'
+          description: 'One more failure may cost etcd its majority. Run `metactl status`.'
+          runbook_url: docs/runbook.md#metasrvetcdmemberdown
+      - alert: MetasrvPeerCertificateExpires
+        expr: 'max by (job, namespace, cluster, env, installation) (metasrv_conditions{condition="certificate_expires"}) > 0'
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $value }} certificates of datanodes or for etcd expire within a week.'
+          description: 'New connections will fail after that. `metactl status` names the certificates.'
+          runbook_url: docs/runbook.md#metasrvpeercertificateexpires
+      - alert: MetasrvNoFailoverTarget
+        expr: 'max by (job, namespace, cluster, env, installation) (metasrv_conditions{condition="no_successor"}) > 0'
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Some regions have no failover target.'
+          description: 'If their datanode fails, no other datanode can take these regions. Run `metactl status`.'
+          runbook_url: docs/runbook.md#metasrvnofailovertarget
+      - alert: MetasrvNodesMissing
+        expr: 'max by (job, namespace, cluster, env, installation) (metasrv_nodes_missing) > 0'
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $value }} datanodes are down.'
+          description: 'The other datanodes carry their load, with less room for the next failure. Run `metactl node list`.'
+          runbook_url: docs/runbook.md#metasrvnodesmissing

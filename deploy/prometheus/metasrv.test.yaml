@@ -510,6 +510,78 @@ tests:
       - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
         eval_time: 11m
         exp_samples: [{labels: '{alertname="MetasrvPortUnreachable"}', value: 1}]
+  - name: the condition requests_fail lasts
+    interval: 15s
+    input_series:
+      - {series: 'metasrv_leader{job="metasrv",instance="a:3003"}', values: '1x200'}
+      - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="requests_fail"}', values: '0x19 1x80'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 5m
+        exp_samples: []
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 7m
+        exp_samples: [{labels: '{alertname="MetasrvRequestsFail"}', value: 1}]
+  - name: the condition region_quarantined lasts
+    interval: 15s
+    input_series:
+      - {series: 'metasrv_leader{job="metasrv",instance="a:3003"}', values: '1x200'}
+      - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="region_quarantined"}', values: '0x19 1x80'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 5m
+        exp_samples: []
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 7m
+        exp_samples: [{labels: '{alertname="MetasrvRegionQuarantined"}', value: 1}]
+  - name: the condition etcd_member_down lasts
+    interval: 15s
+    input_series:
+      - {series: 'metasrv_leader{job="metasrv",instance="a:3003"}', values: '1x200'}
+      - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="etcd_member_down"}', values: '0x19 1x80'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 6m
+        exp_samples: []
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 8m
+        exp_samples: [{labels: '{alertname="MetasrvEtcdMemberDown"}', value: 1}]
+  - name: the condition certificate_expires lasts
+    interval: 15s
+    input_series:
+      - {series: 'metasrv_leader{job="metasrv",instance="a:3003"}', values: '1x200'}
+      - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="certificate_expires"}', values: '0x19 1x80'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 14m
+        exp_samples: []
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 16m
+        exp_samples: [{labels: '{alertname="MetasrvPeerCertificateExpires"}', value: 1}]
+  - name: the condition no_successor lasts
+    interval: 15s
+    input_series:
+      - {series: 'metasrv_leader{job="metasrv",instance="a:3003"}', values: '1x200'}
+      - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="no_successor"}', values: '0x19 1x80'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 14m
+        exp_samples: []
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 16m
+        exp_samples: [{labels: '{alertname="MetasrvNoFailoverTarget"}', value: 1}]
+  - name: a datanode without regions stays down
+    interval: 15s
+    input_series:
+      - {series: 'metasrv_leader{job="metasrv",instance="a:3003"}', values: '1x200'}
+      - {series: 'metasrv_nodes_missing{job="metasrv",instance="a:3003"}', values: '0x19 1x80'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 14m
+        exp_samples: []
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 16m
+        exp_samples: [{labels: '{alertname="MetasrvNodesMissing"}', value: 1}]
   - name: regions do not fit, and a standby exports 0
     interval: 15s
     input_series:

@@ -50,7 +50,7 @@ const HASHED_MESSAGES: [&str; 3] =
 ///
 /// The generator's own option for defaults does not fit: it applies to all methods, and removes the
 /// associated stream types that those servers name.
-const METHODS_WITH_DEFAULTS: [(&str, &str); 14] = [
+const METHODS_WITH_DEFAULTS: [(&str, &str); 15] = [
     ("Inspection", "read_log"),
     ("KeyValue", "delete"),
     ("KeyValue", "status"),
@@ -59,6 +59,7 @@ const METHODS_WITH_DEFAULTS: [(&str, &str); 14] = [
     ("Operations", "fencing"),
     ("Operations", "get_balance"),
     ("Operations", "recover"),
+    ("Operations", "retry_regions"),
     ("Operations", "set_balance"),
     ("Operations", "set_followers"),
     ("Operations", "unpin_regions"),

@@ -43,6 +43,8 @@ cases! {
     Maintenance => holds::maintenance_and_every_other_obstacle_end_with_one_command,
     TooManySilent => holds::the_brake_is_overridden,
     NoTarget => datanodes::the_zones_of_keyspaces_are_lifted,
+    RequestsFail => storage::a_datanode_whose_requests_time_out_is_killed,
+    Quarantined => storage::a_repaired_region_is_retried,
 }
 
 #[test]

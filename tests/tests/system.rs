@@ -17,6 +17,7 @@ mod cures;
 mod datanode;
 mod datanode_cli;
 mod decode;
+mod dependencies;
 mod deposition;
 mod disasters;
 mod documents;

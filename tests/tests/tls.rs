@@ -219,7 +219,7 @@ async fn only_an_operator_does_more_with_keyspaces_than_find_keys() {
 }
 
 /// Goal: an expired certificate is replaced without a restart and without a lost lease. Method: the replicas' certificate is
-/// replaced by an expired one while regions are written to, until new connections fail for it; then by a valid one, until they
+/// replaced by one that expires in seconds while regions are written to, until new connections fail for it; then by a valid one, until they
 /// succeed. All the while, by a connection that was open before, the same leader leads and every region is writable.
 #[tokio::test]
 async fn new_certificates_are_used_without_a_restart_or_a_lost_lease() {
@@ -244,7 +244,8 @@ async fn new_certificates_are_used_without_a_restart_or_a_lost_lease() {
         }
     };
     undisturbed().await;
-    expire(&secured, "replica", &["spiffe://x/metasrv/replica".to_owned()]);
+    let (now, uris) = (SystemTime::now(), ["spiffe://x/metasrv/replica".to_owned()]);
+    sign(&secured, "replica", &uris, now - Duration::from_secs(60)..now + Duration::from_secs(8));
     eventually(SOON, "new connections see the expired certificate", async || {
         undisturbed().await;
         match status(channel(port, client(secured.files("admin")))).await {

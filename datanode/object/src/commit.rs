@@ -30,6 +30,13 @@ pub(crate) const MAX_KEY_BYTES: usize = 16 << 10;
 /// Commits that a quiet region may start without waiting for the commit interval.
 const BURST: u32 = 8;
 
+/// The number of level-0 tables at which a region's commits wait for a compaction. The engine can still flush the
+/// memtable then, which would otherwise keep the memory that all regions share.
+const BLOCKED_L0_TABLES: usize = MAX_L0_TABLES - 3;
+
+/// The queue of such a region may have one in this many bytes of the write buffer.
+const BLOCKED_QUEUE_SHARE: u64 = 8;
+
 /// A writer reads its record at most this often.
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -63,9 +70,13 @@ pub(crate) async fn write(
     region.writes.fetch_add(changes.len() as i64, Relaxed);
     let (reply, mut answer) = oneshot::channel();
     let deadline = Instant::now() + node.options.request_timeout;
+    let is_blocked = blocked_engine(&region).is_some();
     let number = {
         let mut queue = lock(&region.queue);
         queue.expire(|| not_started(node));
+        if is_blocked && queue.bytes as u64 >= node.options.write_buffer_bytes / BLOCKED_QUEUE_SHARE {
+            return Err(Error::Overloaded);
+        }
         let room = Arc::clone(&node.queue_room)
             .try_acquire_many_owned(bytes as u32)
             .map_err(|_| Error::Overloaded)?;
@@ -120,7 +131,10 @@ async fn run(node: Arc<Node>, region: Arc<Region>) {
         if let Some(start) = start {
             sleep_until(start).await;
         }
-        if !has_memory(&node) {
+        let blocked = blocked_engine(&region);
+        blocked.iter().filter(|engine| engine.has_unflushed_writes()).for_each(Engine::start_flush);
+        if blocked.is_some() || !has_memory(&node) {
+            drop(blocked);
             sleep(Duration::from_millis(10)).await;
             continue;
         }
@@ -137,6 +151,13 @@ async fn run(node: Arc<Node>, region: Arc<Region>) {
         drop(turn);
         throttle(&region, bytes).await;
     }
+}
+
+/// Returns the region's engine if its commits must wait for a compaction.
+fn blocked_engine(region: &Region) -> Option<Arc<Engine>> {
+    region
+        .engine()
+        .filter(|engine| engine.is_open() && engine.with_manifest(|it| it.l0().len()) >= BLOCKED_L0_TABLES)
 }
 
 /// Returns when the next commit may start, unless it may start now.

@@ -11,6 +11,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 use crate::compaction::{self, Scope};
+use crate::damage::Tables;
 use crate::engine::{Engine, MAX_L0_TABLES};
 use crate::error::Error;
 use crate::mutex::lock;
@@ -36,6 +37,9 @@ const IDLE_FLUSH_DELETES: u64 = 16;
 /// The bucket is probed after this time without an answer.
 const PROBE_AFTER: Duration = Duration::from_secs(30);
 
+/// The interval at which a missing table is looked for again, because a backup may have restored it.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(10);
+
 const JOB_TIMEOUT: Duration = Duration::from_secs(60);
 const GC_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
@@ -50,6 +54,7 @@ enum Job {
     Reopen,
     Release,
     PollRecord,
+    Verify,
     Survey,
     Compact(Scope),
     Collect,
@@ -145,7 +150,9 @@ fn due_jobs(node: &Node, region: &Region) -> [Option<Job>; 2] {
         return [None, None];
     }
     let record = claim.record();
-    let mut quick = if has_served && !record.sources.is_empty() {
+    let mut quick = if schedule.verify_at.is_some_and(|at| at <= now) {
+        Some(Job::Verify)
+    } else if has_served && !record.sources.is_empty() {
         Some(Job::Release)
     } else {
         (!record.hand_offs.is_empty() && schedule.poll.0 <= now).then_some(Job::PollRecord)
@@ -201,6 +208,9 @@ async fn run_job(node: Arc<Node>, region: Arc<Region>, job: Job) -> Result<(), E
             }
             refresh_record(node, region).await
         }
+        (Job::Verify, Some(engine)) => {
+            node.within(JOB_TIMEOUT, "a check of the tables", verify(node, region, engine)).await
+        }
         (Job::Survey, Some(engine)) => {
             node.within(JOB_TIMEOUT, "measuring", survey(node, region, &claim, engine)).await
         }
@@ -247,6 +257,9 @@ fn finish(
     let failures = state.failures + u32::from(!is_outage);
     let pause = JOB_BACKOFF.delay(failures);
     *state = LaneState { is_running: false, failures, retry_at: Some(Instant::now() + pause) };
+    if !is_outage && matches!(job, Job::Compact(_) | Job::Survey) {
+        schedule.verify_at.get_or_insert_with(Instant::now);
+    }
     drop(schedule);
     let Some(epoch) = Some(region.state()).filter(|state| state.is_writable).and_then(|state| state.epoch)
     else {
@@ -305,6 +318,25 @@ async fn release(node: &Node, region: &Region) -> Result<(), Error> {
         Ok(())
     };
     with_turn(node, region, forget).await
+}
+
+/// Tells metasrv whether the region lacks a table.
+async fn verify(node: &Node, region: &Region, engine: &Engine) -> Result<(), Error> {
+    let Some(epoch) = region.state().epoch else { return Ok(()) };
+    let tables = Tables {
+        engines: &node.engines,
+        region: region.id,
+        path: &engine.path,
+        manifest: &engine.db.manifest(),
+    };
+    let missing = tables.find_missing().await?;
+    lock(&region.schedule).verify_at = missing.is_some().then(|| Instant::now() + VERIFY_INTERVAL);
+    if let Some(keeper) = node.keeper.get().and_then(Weak::upgrade) {
+        let error =
+            missing.map(|path| Error::Missing { region: region.id, why: format!("{path} is missing") });
+        keeper.set_damage(region.id, epoch, error.map(|error| error.to_string()));
+    }
+    Ok(())
 }
 
 /// Reads the record, to learn which hand-offs were released.

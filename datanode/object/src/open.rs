@@ -58,6 +58,10 @@ pub(crate) async fn open(node: &Node, region: &Region, request: &OpenRequest) ->
         (state.claim.clone(), state.prepared.take().filter(|_| is_recent))
     };
     let mut own = claim;
+    if request.loss_accepted {
+        // The open database may be the damaged one.
+        own.take().iter().for_each(|claim| claim.cancel());
+    }
     // A remembered record may be outdated. Then the first swap fails, and returns the current one.
     let remembered = prepared.or_else(|| own.as_ref().map(|claim| (claim.stored.clone(), None)));
     let (mut stored, mut head) = match remembered {
@@ -172,6 +176,15 @@ async fn attempt(
             let acquired = match acquire(node, region, (&stored, head), required, &lead).await {
                 Err(Error::Missing { why, .. }) if request.loss_accepted => {
                     salvage::replace_database(node, region, request, &stored, &why).await?
+                }
+                Ok(Attempt::Done(claim)) if request.loss_accepted => {
+                    match salvage::find_unreadable(node, region.id, &claim).await? {
+                        Some(why) => {
+                            claim.cancel();
+                            salvage::replace_database(node, region, request, &claim.stored, &why).await?
+                        }
+                        None => Attempt::Done(claim),
+                    }
                 }
                 acquired => acquired?,
             };

@@ -6,9 +6,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 use datanode::{NotWritable, RegionId};
 use slatedb::config::{DurabilityLevel, ReadOptions, ScanOptions};
+use tokio::time::Instant;
 
 use crate::error::Error;
 use crate::keys::{self, Span};
+use crate::mutex::lock;
 use crate::node::Node;
 use crate::region::Claim;
 
@@ -33,8 +35,12 @@ fn begin(node: &Node, id: RegionId) -> Result<Arc<Claim>, Error> {
 }
 
 /// A read that was cut off by a split, a merge or a close is refused, so that a router repeats it.
-fn failure(id: RegionId, claim: &Claim, error: &slatedb::Error) -> Error {
-    if claim.is_open() { Error::from_engine(id, error) } else { NotWritable::NotOpen(id).into() }
+fn failure(node: &Node, id: RegionId, claim: &Claim, error: &slatedb::Error) -> Error {
+    let error = if claim.is_open() { Error::from_engine(id, error) } else { NotWritable::NotOpen(id).into() };
+    if let (Error::Missing { .. }, Ok(region)) = (&error, node.region(id)) {
+        lock(&region.schedule).verify_at.get_or_insert_with(Instant::now);
+    }
+    error
 }
 
 pub(crate) async fn get(node: &Node, id: RegionId, key: &[u8]) -> Result<Option<Bytes>, Error> {
@@ -45,7 +51,7 @@ pub(crate) async fn get(node: &Node, id: RegionId, key: &[u8]) -> Result<Option<
     }
     let Some(engine) = &claim.engine else { return Ok(None) };
     let options = ReadOptions::new().with_durability_filter(DurabilityLevel::Remote);
-    engine.db.get_with_options(key, &options).await.map_err(|error| failure(id, &claim, &error))
+    engine.db.get_with_options(key, &options).await.map_err(|error| failure(node, id, &claim, &error))
 }
 
 pub(crate) async fn scan(node: &Node, id: RegionId, start: &[u8], limit: usize) -> Result<Page, Error> {
@@ -71,5 +77,5 @@ pub(crate) async fn scan(node: &Node, id: RegionId, start: &[u8], limit: usize) 
         }
         Ok(page)
     };
-    read.await.map_err(|error| failure(id, &claim, &error))
+    read.await.map_err(|error| failure(node, id, &claim, &error))
 }

@@ -1,8 +1,9 @@
-//! Replaces a database that cannot be opened with all that can still be read, after an operator has accepted the loss.
+//! Replaces a damaged database with all that can still be read, after an operator has accepted the loss.
 //!
 //! | damage | the new database has |
 //! | --- | --- |
 //! | log objects are missing or damaged | the tables, and the writes of all other log objects |
+//! | tables or their blocks are missing or damaged | a copy of all other blocks, and the writes of the log |
 //! | the newest manifests are damaged | the same, from the newest intact manifest |
 //! | no manifest is left | the older databases that had these keys, and the writes of the log |
 
@@ -15,6 +16,7 @@ use object_store::{ObjectMeta, ObjectStore as _, ObjectStoreExt as _, PutMode};
 use slatedb::{ValueDeletable, VersionedManifest, WalReader, WriteBatch};
 
 use crate::clone::clone_pieces;
+use crate::damage::Tables;
 use crate::engine::{self, Engine, fresh_path};
 use crate::error::Error;
 use crate::keys::Span;
@@ -22,7 +24,19 @@ use crate::node::Node;
 use crate::open::Attempt;
 use crate::record::{Piece, Record};
 use crate::records::{self, Versioned};
-use crate::region::Region;
+use crate::region::{Claim, Region};
+
+/// Describes a table or block of an open database that cannot be read.
+pub(crate) async fn find_unreadable(
+    node: &Node,
+    region: RegionId,
+    claim: &Claim,
+) -> Result<Option<String>, Error> {
+    let Some(engine) = &claim.engine else { return Ok(None) };
+    Tables { engines: &node.engines, region, path: &engine.path, manifest: &engine.db.manifest() }
+        .find_unreadable()
+        .await
+}
 
 /// Replaces the database of `attempted`. The damaged one stays in the bucket.
 pub(crate) async fn replace_database(
@@ -43,11 +57,24 @@ pub(crate) async fn replace_database(
     tracing::warn!(region = %id, database, why, "replacing a damaged database");
     let own = Piece { database: database.clone(), span: Span::all() };
     // Each piece has the number of the last log object that is in its tables.
-    let (tables, mut logs) = match intact_manifest(node, id, &database).await? {
+    let manifest = intact_manifest(node, id, &database).await?;
+    let (tables, mut logs) = match &manifest {
         Some(manifest) => (vec![(own, manifest.replay_after_wal_id())], Vec::new()),
         None => (older_pieces(node, id, &stored.record).await?, vec![(own, 0)]),
     };
-    let pieces = tables.iter().map(|(piece, _)| piece.clone()).collect();
+    let mut damaged = manifest.as_ref().map(|manifest| Tables {
+        engines: &node.engines,
+        region: id,
+        path: &database,
+        manifest,
+    });
+    if let Some(own) = &damaged
+        && own.find_unreadable().await?.is_none()
+    {
+        damaged = None;
+    }
+    // A clone would refer to the damaged table too.
+    let pieces = tables.iter().filter(|_| damaged.is_none()).map(|(piece, _)| piece.clone()).collect();
     let engine = match clone_pieces(&node.engines, id, request.epoch, pieces).await {
         Ok(Some(engine)) => engine,
         Ok(None) | Err(Error::Missing { .. }) => {
@@ -55,6 +82,9 @@ pub(crate) async fn replace_database(
         }
         Err(error) => return Err(error),
     };
+    if let Some(damaged) = damaged {
+        damaged.copy_readable(&engine).await?;
+    }
     logs.splice(..0, tables);
     for (piece, flushed) in &logs {
         replay(node, id, piece, *flushed, &engine).await?;

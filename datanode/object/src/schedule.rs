@@ -23,6 +23,8 @@ pub(crate) struct Schedule {
     /// When the next collection can free something.
     pub collect_at: Option<DateTime<Utc>>,
     pub collected_at: Option<DateTime<Utc>>,
+    /// When the tables are next checked for a missing one. `None` while nothing points to damage.
+    pub verify_at: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Default, Debug)]
@@ -59,6 +61,7 @@ impl Default for Schedule {
             poll: (now, TICK),
             collect_at: None,
             collected_at: None,
+            verify_at: None,
         }
     }
 }

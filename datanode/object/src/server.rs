@@ -36,6 +36,9 @@ use crate::{check, commit, diagnosis, follower, identity, listing, open, records
 /// The time limit of an open, including its take-over.
 pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The time limit of an open after an accepted loss, which reads the whole database and may copy it.
+const SALVAGE_TIMEOUT: Duration = Duration::from_secs(3_600);
+
 /// The time limit of one follow. The next one continues with the tables that are still missing.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -368,9 +371,8 @@ impl RegionServer for ObjectRegions {
     async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
         // The follower's entries stay in the cache, where the writer finds them.
         lock(&self.node.followers).remove(request.region);
-        Ok(self
-            .run(OPEN_TIMEOUT, "opening the region", |node| open_for_writing(node, request.clone()))
-            .await?)
+        let limit = if request.loss_accepted { SALVAGE_TIMEOUT } else { OPEN_TIMEOUT };
+        Ok(self.run(limit, "opening the region", |node| open_for_writing(node, request.clone())).await?)
     }
 
     async fn close(&self, id: RegionId) -> Result<(), RegionError> {

@@ -1,4 +1,4 @@
-//! The SDK's storage check: one unconditional `PUT` of an empty object that belongs to this datanode.
+//! The SDK's storage check: a `PUT` and a `GET` of a small object that belongs to this datanode.
 
 use std::time::Duration;
 
@@ -15,8 +15,11 @@ use crate::server::ObjectRegions;
 /// The folder of the objects that storage checks write, below the storage's prefix.
 pub const CHECK_FOLDER: &str = "scratch/checks";
 
-/// The time between two checks of an idle datanode: 259,200 requests in 30 days.
+/// The time between two checks of an idle datanode: 259,200 checks in 30 days.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The content of the object. A full bucket may still accept an empty one.
+const CONTENT: &[u8] = &[b'\n'; 1_024];
 
 /// The number of object names for datanodes without an id. It bounds the objects that restarts leave behind.
 const ANONYMOUS_NAMES: u64 = 256;
@@ -35,7 +38,11 @@ impl StorageCheck for ObjectRegions {
         let (bucket, path) = (self.node.bucket().clone(), path(&self.node));
         // Dropping the set aborts the request, so an abandoned check keeps no connection.
         let mut request = JoinSet::new();
-        request.spawn_on(async move { bucket.put(&path, "".into()).await }, &self.node.runtime);
+        let check = async move {
+            bucket.put(&path, CONTENT.into()).await?;
+            bucket.get(&path).await?.bytes().await
+        };
+        request.spawn_on(check, &self.node.runtime);
         match request.join_next().await {
             Some(Ok(result)) => Ok(result.map(drop).map_err(Error::from)?),
             Some(Err(_)) | None => Err(RegionError::new("the task of the storage check failed")),
@@ -48,6 +55,8 @@ impl StorageCheck for ObjectRegions {
     }
 
     fn last_write_age(&self) -> Option<Duration> {
-        self.node.bucket().health().last_commit_age()
+        // A commit does not show that reads work.
+        let health = self.node.bucket().health();
+        health.last_commit_age().filter(|_| health.failure().is_none())
     }
 }

@@ -10,7 +10,6 @@ use std::time::Duration;
 use datanode::shard::{Error, Result, wait_for_io};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use tokio::net::lookup_host;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::config::SslMode;
@@ -65,10 +64,10 @@ impl Connector {
     async fn connect_to(&self, server: &Server) -> Result<Connection, String> {
         let addresses = match server.address {
             None if !server.is_socket() => {
-                let found = lookup_host((server.host.as_str(), server.port))
+                let found = metasrv_tls::resolve::host(&server.host, server.port)
                     .await
                     .map_err(|error| error.to_string())?;
-                found.map(|address| Some(address.ip())).collect()
+                found.iter().map(|address| Some(address.ip())).collect()
             }
             address => vec![address],
         };

@@ -1,9 +1,9 @@
-//! The storage check of a directory: appends a block to the file `SHARED/checks/NODE`, and syncs it.
+//! The storage check of a directory: appends a block to the file `SHARED/checks/NODE`, syncs it, and reads it.
 //!
-//! The check appends because overwriting would succeed on a full disk. Nothing reads the file.
+//! The check appends because overwriting would succeed on a full disk.
 
-use std::fs::OpenOptions;
-use std::io::{Error, ErrorKind, Result, Write as _};
+use std::fs::{File, OpenOptions};
+use std::io::{Error, ErrorKind, Read as _, Result, Write as _};
 use std::path::Path;
 
 /// Name of the folder in the shared directory that holds the files of all nodes.
@@ -15,10 +15,10 @@ const BLOCK_BYTES: usize = 4 << 10;
 /// Size at which the file is emptied.
 const MAX_FILE_BYTES: u64 = 32 << 10;
 
-/// Makes a small durable write to the file of `node`.
+/// Makes a small durable write to the file of `node`, and reads the file.
 ///
 /// # Errors
-/// The file cannot be created, written or synced.
+/// The file cannot be created, written, synced or read.
 pub fn write(shared: &Path, node: u64) -> Result<()> {
     let folder = shared.join(FOLDER);
     let path = folder.join(node.to_string());
@@ -34,6 +34,7 @@ pub fn write(shared: &Path, node: u64) -> Result<()> {
         // Not zeros, for which some file systems allocate nothing.
         file.write_all(&[b'\n'; BLOCK_BYTES])?;
         file.sync_data()?;
+        File::open(&path)?.read_exact(&mut [0; BLOCK_BYTES])?;
         // Only after a success, or the freed blocks would let the next checks pass on a full disk.
         if file.metadata()?.len() >= MAX_FILE_BYTES { file.set_len(0) } else { Ok(()) }
     };

@@ -22,6 +22,12 @@ const SETTINGS: &[Setting] = &[
     ),
     setting("grpc-addr", "IP:PORT", Some("127.0.0.1:4001"), "Address to listen on for gRPC"),
     setting(
+        "http-addr",
+        "IP:PORT",
+        None,
+        "Address at which to serve /metrics, with the TLS settings of the gRPC port [default: none]",
+    ),
+    setting(
         "advertise-addr",
         "HOST:PORT",
         None,
@@ -111,7 +117,7 @@ const SETTINGS: &[Setting] = &[
         "max-regions",
         "N",
         Some("0"),
-        "Maximum number of regions on this datanode, even during a failover. 0 means no limit",
+        "Maximum number of regions and followers on this datanode, even during a failover. 0 means no limit",
     ),
     setting(
         "keyspaces",
@@ -131,7 +137,7 @@ const SETTINGS: &[Setting] = &[
         "DURATION",
         Some("10m"),
         "`datanode health --ready` fails while followers (read-only copies of regions) are still loading, \
-         but for at most this long. With 0s, the check never waits for followers",
+         but for at most this long after its other checks have passed. With 0s, the check never waits for followers",
     ),
     setting("write-intervals", "FILE", None, "Record every acknowledged write in this file, for tests"),
     setting(

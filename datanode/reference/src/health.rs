@@ -5,8 +5,9 @@
 //! number of writable regions.
 //!
 //! The probe fails during an outage of the storage. A restart does not fix that either, so a liveness probe
-//! should pass `--live`. With `--ready` the probe also fails until the datanode's first followers are warm, so
-//! that a rolling restart waits for them, and while the datanode has another storage than its regions.
+//! should pass `--live`. With `--ready` the probe also fails until a new process has shown that it can serve and has
+//! loaded its first followers, so that a rolling restart waits for it. It also fails while the datanode has another
+//! storage than its regions.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -40,9 +41,9 @@ pub struct HealthOptions {
     /// does not get the datanode restarted
     #[arg(long)]
     live: bool,
-    /// Also fail while the datanode is still loading the followers (read-only copies of regions) that it was
-    /// assigned at startup, or if it came back with another storage. Use this for a readiness probe, so that a
-    /// rolling restart waits for those followers, and stops at a mistyped storage
+    /// Also fail until a new process has passed a storage check, metasrv has reached its port, and it has loaded its
+    /// followers (read-only copies of regions), or if it came back with another storage. Use this for a readiness
+    /// probe, so that a rolling restart waits for those followers, and stops at a mistyped setting
     #[arg(long)]
     ready: bool,
     #[command(flatten)]
@@ -86,6 +87,9 @@ pub async fn probe(options: &HealthOptions) -> Result<String, String> {
             "{addr} has another storage than before, and regions are left on the former one. Check --storage or \
              --shared. `metactl status` names both storages"
         )),
+        Ok(Ok((_, status))) if options.ready && !status.not_ready.is_empty() => {
+            Err(format!("{addr} is warming up, and is not ready because {}", status.not_ready))
+        }
         Ok(Ok((_, status))) if options.ready && status.warming_up => Err(format!(
             "{addr} is warming up: {} of {} followers loaded. The datanode is ready once metasrv has \
              assigned its followers and they have loaded, or after --warm-up-limit",

@@ -11,6 +11,7 @@ mod bucket;
 mod check_file;
 mod client;
 mod content;
+mod descriptors;
 mod error;
 mod exit;
 mod flags;
@@ -22,6 +23,7 @@ mod io_hooks;
 mod listing;
 mod logging;
 mod marker;
+mod metrics;
 mod options;
 mod port;
 mod put_stream;
@@ -34,6 +36,7 @@ mod service;
 mod stale_guards;
 mod storage;
 mod tls;
+mod warm_up;
 mod worker;
 mod write_intervals;
 
@@ -52,9 +55,11 @@ use metasrv_proto::meta::NodeInfo;
 use metasrv_settings::build;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
+use tonic::transport::server::Router;
 use tonic_health::ServingStatus;
 
 use backend::Backend;
+use descriptors::Descriptors;
 use exit::{CommandFailure, EXIT_FAILURE, EXIT_SUPERSEDED, EXIT_USAGE};
 use health::HealthOptions;
 use inspect::InspectOptions;
@@ -64,6 +69,7 @@ use record::Owner;
 use regions::Regions;
 use service::KeyValueService;
 use storage::StorageDirectory;
+use warm_up::WarmUpLimit;
 use worker::WorkerOptions;
 use write_intervals::WriteIntervals;
 
@@ -114,6 +120,12 @@ enum Command {
     #[command(subcommand)]
     #[command(after_help = "Example:\n  datanode storage check --storage s3://my-bucket/regions")]
     Storage(bucket::StorageCommand),
+    #[cfg(not(feature = "object"))]
+    #[command(hide = true, disable_help_flag = true)]
+    Storage {
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        _arguments: Vec<String>,
+    },
     /// List the data files (segments) of all regions as JSON, and check that they are consistent
     #[command(after_help = "Example:\n  datanode inspect regions")]
     Inspect(InspectOptions),
@@ -129,19 +141,6 @@ enum Command {
     /// Run the worker process of `run --supervised`
     #[command(name = worker::WORKER_COMMAND, hide = true)]
     Worker(Box<WorkerOptions>),
-}
-
-/// Grows the file descriptor table once, at startup.
-///
-/// Linux doubles the table when it is full. In a multithreaded process that stalls every `open` for tens of
-/// milliseconds, just when new regions arrive.
-fn grow_fd_table() {
-    let allowed = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
-    // On failure, the kernel grows the descriptor table on demand instead.
-    let _ = rustix::io::fcntl_dupfd_cloexec(
-        std::io::stderr(),
-        i32::from(u16::try_from(allowed).unwrap_or(u16::MAX)) - 1,
-    );
 }
 
 /// Runs the command that the process was started with.
@@ -188,6 +187,8 @@ pub fn main() -> ExitCode {
         Command::Scan(options) => return run_command(client::scan(options)),
         #[cfg(feature = "object")]
         Command::Storage(command) => return run_command(command.run()),
+        #[cfg(not(feature = "object"))]
+        Command::Storage { .. } => return report_failure(EXIT_USAGE, bucket::NOT_BUILT),
         Command::Run(options) => (*options, None),
         Command::Worker(worker) => match worker.tie_to_parent() {
             Ok(()) => (worker.options, Some(worker.incarnation)),
@@ -203,15 +204,13 @@ pub fn main() -> ExitCode {
             return ExitCode::from(EXIT_USAGE);
         }
     };
-    grow_fd_table();
+    let descriptors = Descriptors::acquire();
     let result = match settings.supervised && incarnation.is_none() {
         true => run_supervisor(settings),
-        false => run_datanode(settings, incarnation).map(|()| 0),
+        false => run_datanode(settings, incarnation, descriptors).map(|()| 0),
     };
-    match result {
-        Ok(code) => ExitCode::from(code),
-        Err(CommandFailure { code, why }) => report_failure(code, &why),
-    }
+    metasrv_trace::stderr::finish(result.as_ref().err().map(|failure| failure.why.as_str()));
+    ExitCode::from(result.unwrap_or_else(|failure| failure.code))
 }
 
 /// Runs a command other than `run` on a single-threaded runtime.
@@ -249,7 +248,11 @@ fn run_supervisor(settings: Settings) -> Result<u8, CommandFailure> {
     Ok(runtime.block_on(worker::supervise(settings, arguments))?)
 }
 
-fn run_datanode(settings: Settings, incarnation: Option<Incarnation>) -> Result<(), CommandFailure> {
+fn run_datanode(
+    settings: Settings,
+    incarnation: Option<Incarnation>,
+    descriptors: Descriptors,
+) -> Result<(), CommandFailure> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         // DNS lookups of metasrv replicas also use this pool, and need a free thread while the disk hangs.
@@ -277,18 +280,26 @@ fn run_datanode(settings: Settings, incarnation: Option<Incarnation>) -> Result<
     let result = {
         // Dropping the exporter flushes the remaining spans, which needs the runtime to be alive.
         let _exporting = exporting;
-        runtime.block_on(run(settings, incarnation))
+        runtime.block_on(run(settings, incarnation, descriptors))
     };
     // Do not wait for threads that are still blocked: the shutdown timeout has passed.
     runtime.shutdown_background();
     result
 }
 
-async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(), CommandFailure> {
+async fn run(
+    settings: Settings,
+    incarnation: Option<Incarnation>,
+    descriptors: Descriptors,
+) -> Result<(), CommandFailure> {
     let handle = |kind| signal(kind).map_err(|error| format!("cannot install a signal handler: {error}"));
     let (mut terminate, mut interrupt) = (handle(SignalKind::terminate())?, handle(SignalKind::interrupt())?);
     let directory = DataDirectory::open(&settings.data).map_err(|error| format!("--data: {error}"))?;
-    let listener = port::listen(settings.grpc_addr).await?;
+    let listener = port::listen(settings.grpc_addr, "--grpc-addr").await?;
+    let http = match settings.http_addr {
+        Some(addr) => Some(metrics::listen(addr, settings.http_tls.clone()).await?),
+        None => None,
+    };
 
     let node = settings.client.member_id;
     let mut client_config = settings.client.clone();
@@ -301,19 +312,14 @@ async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(),
             _ = interrupt.recv() => return Ok(()),
             regions = bucket.connect(node, settings.follow_interval) => regions?,
         },
-        None => open_directory(&settings, &directory, &client)?,
+        None => open_directory(&settings, &directory, &client, descriptors)?,
     };
     if let Some(catalog) = regions.abilities().catalog {
         // A datanode with an empty --data would otherwise join the new installation that replaces an erased one.
         client.expect_installation(catalog.installation().await.map_err(|error| error.message)?);
     }
-    let mut options = HeartbeatTaskOptions::new(client.clone(), settings.advertise_addr, regions.clone());
-    options.interval = settings.heartbeat_interval;
-    options.info = NodeInfo { zone: settings.zone, weight: settings.weight, ..describe_this_process() };
-    options.info.host = settings.host.unwrap_or_else(|| options.info.hostname.clone());
-    options = options.with_keyspaces(settings.keyspaces).with_max_regions(settings.max_regions);
-    options.directory_lock = directory.evidence();
-    options.incarnation = incarnation;
+    let mut options = task_options(&settings, client.clone(), regions.clone(), descriptors);
+    (options.directory_lock, options.incarnation) = (directory.evidence(), incarnation);
     let task = Arc::new(HeartbeatTask::try_new(options).map_err(|error| error.to_string())?);
     task.set_renewal_lane(settings.renewal_lane);
     task.start();
@@ -321,16 +327,14 @@ async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(),
     let (close, closed) = watch::channel(false);
     let (health, health_service) = tonic_health::server::health_reporter();
     health.set_service_status("", ServingStatus::Serving).await;
-    let key_value = start_service(node, regions, &task, settings.warm_up_limit);
-    let streams = PutStreams::new(Arc::clone(&key_value), closed.clone());
-    let router = port::builder()
-        .add_service(
-            KeyValueServer::from_arc(key_value).max_decoding_message_size(service::MAX_MESSAGE_BYTES),
-        )
-        .add_service(KeyValueStreamServer::new(streams).max_decoding_message_size(service::MAX_MESSAGE_BYTES))
-        .add_service(health_service)
-        .add_service(reflection_service()?);
-    let mut server = port::serve(router, listener, settings.port_tls, port::wait_for_shutdown(closed));
+    let metrics = http.map(|http| metrics::start(http, Arc::clone(task.keeper()), settings.port_tls.clone()));
+    let key_value = KeyValueService::new(node, regions, Arc::clone(task.keeper()))
+        .with_warm_up_limit(WarmUpLimit::start(Arc::clone(&task), settings.warm_up_limit))
+        .with_metrics(metrics.transpose()?);
+    let key_value = Arc::new(key_value);
+    let router = add_services(key_value, closed.clone())?.add_service(health_service);
+    let mut server =
+        port::serve(router, (listener, descriptors), settings.port_tls, port::wait_for_shutdown(closed));
     let remember = remember_installation(&task, &client, &directory);
     tokio::pin!(remember);
     let mut remembered = false;
@@ -378,29 +382,40 @@ async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(),
     ended
 }
 
-/// Creates the `KeyValue` service, and logs a warning later if the followers do not load within `limit`.
-fn start_service(
-    node: u64,
+fn task_options(
+    settings: &Settings,
+    client: MetaClient,
     regions: Arc<dyn Backend>,
-    task: &HeartbeatTask,
-    limit: Duration,
-) -> Arc<KeyValueService> {
-    let warmed_up = task.warmed_up(limit);
-    tokio::spawn(async move {
-        if !warmed_up.await && !limit.is_zero() {
-            tracing::warn!(
-                ?limit,
-                "--warm-up-limit has passed: reporting ready, although followers may still be loading"
-            );
-        }
-    });
-    Arc::new(KeyValueService::new(node, regions, Arc::clone(task.keeper())).with_warm_up_limit(limit))
+    descriptors: Descriptors,
+) -> HeartbeatTaskOptions {
+    let mut options = HeartbeatTaskOptions::new(client, settings.advertise_addr.clone(), regions);
+    options.interval = settings.heartbeat_interval;
+    options.info =
+        NodeInfo { zone: settings.zone.clone(), weight: settings.weight, ..describe_this_process() };
+    options.info.host = settings.host.clone().unwrap_or_else(|| options.info.hostname.clone());
+    let max_regions = match settings.bucket {
+        Some(_) => settings.max_regions,
+        None => descriptors.reported_limit(settings.max_regions),
+    };
+    options.with_keyspaces(settings.keyspaces.clone()).with_max_regions(max_regions)
+}
+
+/// Returns a router with the services for keys, and with reflection.
+fn add_services(key_value: Arc<KeyValueService>, closed: watch::Receiver<bool>) -> Result<Router, String> {
+    let streams = PutStreams::new(Arc::clone(&key_value), closed);
+    Ok(port::builder()
+        .add_service(
+            KeyValueServer::from_arc(key_value).max_decoding_message_size(service::MAX_MESSAGE_BYTES),
+        )
+        .add_service(KeyValueStreamServer::new(streams).max_decoding_message_size(service::MAX_MESSAGE_BYTES))
+        .add_service(reflection_service()?))
 }
 
 fn open_directory(
     settings: &Settings,
     directory: &DataDirectory,
     client: &MetaClient,
+    descriptors: Descriptors,
 ) -> Result<Arc<dyn Backend>, String> {
     let storage = open_storage(settings.shared.clone(), directory)?;
     let node = settings.client.member_id;
@@ -412,7 +427,9 @@ fn open_directory(
     let installation = Box::new(move || client.installation());
     let regions =
         Regions::new(storage, owner, installation, intervals.transpose()?, settings.write_without_right);
-    Ok(Arc::new(regions.with_follow_interval(settings.follow_interval)))
+    Ok(Arc::new(
+        regions.with_follow_interval(settings.follow_interval).with_max_writers(descriptors.max_regions()),
+    ))
 }
 
 fn open_storage(shared: Option<PathBuf>, directory: &DataDirectory) -> Result<StorageDirectory, String> {

@@ -3,6 +3,7 @@
 use std::io::IsTerminal as _;
 
 use metasrv_trace::export::{self, Export, Exporting};
+use metasrv_trace::stderr::Stderr;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _};
@@ -36,7 +37,7 @@ pub fn start(level: &str, format: LogFormat, otlp: Option<&Export>) -> Result<Op
     let filter = EnvFilter::try_new(with_quiet_engine(&metasrv_settings::without_libraries(level)))
         .map_err(|error| format!("--log-level: {error}"))?;
     let plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    let layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+    let layer = tracing_subscriber::fmt::layer().with_writer(Stderr::default);
     let lines = match format {
         LogFormat::Text => {
             layer.with_ansi(std::io::stderr().is_terminal() && !plain).with_filter(filter).boxed()

@@ -12,7 +12,7 @@ use metasrv_client::{MetaClientConfig, parse_address};
 use metasrv_core::keyspace;
 use metasrv_proto::meta::Role;
 use metasrv_settings::{address, log_filter, value};
-use metasrv_tls::ServerTls;
+use metasrv_tls::{Clients, ServerTls, TlsFiles};
 use metasrv_trace::export::Export;
 
 use super::bucket::BucketSettings;
@@ -47,6 +47,10 @@ pub struct Options {
 pub struct Settings {
     /// Address that the gRPC server listens on.
     pub grpc_addr: SocketAddr,
+    /// Address at which `/metrics` is served. `None` serves no metrics.
+    pub http_addr: Option<SocketAddr>,
+    /// TLS settings of that port. `None` serves plaintext.
+    pub http_tls: Option<(TlsFiles, Clients)>,
     /// Address that is reported to metasrv, at which clients reach this node.
     pub advertise_addr: String,
     /// This node's private data directory.
@@ -159,6 +163,7 @@ impl Options {
         let metasrv =
             reader.require("metasrv", |text| address::each_to_connect_to(text, METASRV_PORT, parse_address));
         let grpc_addr = reader.get("grpc-addr", |text| address::to_listen_on(text, DATANODE_PORT));
+        let http_addr = reader.get("http-addr", |text| address::to_listen_on(text, DATANODE_PORT + 1));
         let weight = reader.get("weight", |text| match value::number(text)? {
             0 => Err("must be at least 1. To keep new regions off a datanode, use `metactl node cordon`"
                 .to_owned()),
@@ -205,6 +210,8 @@ impl Options {
         client.tls = secure.client.clone();
         Ok(Settings {
             grpc_addr,
+            http_addr,
+            http_tls: secure.port_settings,
             advertise_addr,
             data,
             shared,

@@ -2,7 +2,6 @@
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::os::fd::RawFd;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -14,17 +13,19 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::transport::server::Router;
 
+use super::descriptors::Descriptors;
+
 /// Interval and timeout of the HTTP/2 pings that detect an unresponsive peer.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Minimum time between two log lines about running out of file descriptors.
 const EXHAUSTION_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Binds the gRPC port.
+/// Binds the port of the setting `flag`.
 ///
 /// # Errors
 /// A message that explains why `addr` cannot be bound, and how to fix it.
-pub async fn listen(addr: SocketAddr) -> Result<TcpListener, String> {
+pub async fn listen(addr: SocketAddr, flag: &str) -> Result<TcpListener, String> {
     metasrv_tls::listen(addr).await.map_err(|error| {
         let cure = match error.kind() {
             ErrorKind::AddrInUse => ". Stop the process that uses the port, or choose another port",
@@ -32,7 +33,7 @@ pub async fn listen(addr: SocketAddr) -> Result<TcpListener, String> {
             ErrorKind::PermissionDenied => ". Choose a port above 1023",
             _ => "",
         };
-        format!("cannot listen on {addr} (--grpc-addr): {error}{cure}")
+        format!("cannot listen on {addr} ({flag}): {error}{cure}")
     })
 }
 
@@ -47,13 +48,15 @@ pub fn builder() -> tonic::transport::Server {
 /// Serves `router` on `listener` until `shutdown` resolves.
 pub fn serve(
     router: Router,
-    listener: TcpListener,
+    (listener, descriptors): (TcpListener, Descriptors),
     tls: Option<ServerTls>,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
     // `accepting` ends when the server stops taking connections.
-    let (incoming, accepting) =
-        incoming(listener, ListenerOptions { tls, highest: RawFd::MAX, told: unserved_logger() });
+    let (incoming, accepting) = incoming(
+        listener,
+        ListenerOptions { tls, highest: descriptors.highest_connection(), told: unserved_logger() },
+    );
     Box::pin(async move {
         let (served, ()) = tokio::join!(router.serve_with_incoming_shutdown(incoming, shutdown), accepting);
         served

@@ -12,7 +12,7 @@ use datanode::{
     RegionServer, RegionSizes, RegionStat, Served, Storage, StorageCheck, StoredRegion, SystemClock,
     TakeOverCheck, TakeOverProposal, WriteGuard,
 };
-use tokio::sync::{Mutex as AsyncMutex, Semaphore};
+use tokio::sync::{Mutex as AsyncMutex, OwnedSemaphorePermit, Semaphore};
 
 use super::error::{KeyValueError, storage_error};
 use super::record::Owner;
@@ -66,6 +66,8 @@ pub struct Regions {
     open_permits: Arc<Semaphore>,
     follow_permits: Arc<Semaphore>,
     follow_interval: Duration,
+    /// Number of written regions at which the process has no file descriptor for another.
+    max_writers: usize,
     /// The one permit of the storage check, so that a hung disk holds only one thread for checks.
     check_permit: Arc<Semaphore>,
     intervals: Option<Arc<WriteIntervals>>,
@@ -117,6 +119,7 @@ impl Regions {
             open_permits: opening,
             follow_permits: places(MAX_FOLLOW_THREADS),
             follow_interval: FOLLOW_INTERVAL,
+            max_writers: usize::MAX,
             check_permit: places(1),
             intervals,
             stale_guards: kept_rights,
@@ -126,6 +129,24 @@ impl Regions {
     /// Sets the interval between two reads of a follower. `None` keeps the default.
     pub fn with_follow_interval(self, interval: Option<Duration>) -> Regions {
         Regions { follow_interval: interval.unwrap_or(self.follow_interval), ..self }
+    }
+
+    /// Refuses to write more than `max_writers` regions.
+    pub fn with_max_writers(self, max_writers: usize) -> Regions {
+        Regions { max_writers, ..self }
+    }
+
+    /// Fails if writing `region` would take a file descriptor that the open regions need.
+    fn check_room(&self, region: RegionId) -> Result<(), RegionError> {
+        let (open, limit) = (self.open.read().unwrap_or_else(PoisonError::into_inner), self.max_writers);
+        let others =
+            open.iter().filter(|(id, other)| **id != region && !other.is_copy.load(Ordering::Relaxed));
+        if open.len() < limit || others.count() < limit {
+            return Ok(());
+        }
+        Err(RegionError::new(format!(
+            "the limit of open files allows only {limit} regions. Raise it with `ulimit -Hn` or LimitNOFILE"
+        )))
     }
 
     /// Returns how often this process has read a region from the beginning of its files.
@@ -246,11 +267,14 @@ impl Regions {
         options: OpenOptions,
         served: Option<Served>,
     ) -> Result<(), RegionError> {
-        let files = Arc::clone(&self.files);
-        let store = run_blocking(threads, move || files.open(region, options, served))
-            .await
-            .map_err(to_region_error)?;
-        let is_copy = options.kind == OpenAs::Candidate;
+        let (files, is_copy) = (Arc::clone(&self.files), options.kind == OpenAs::Candidate);
+        // A batch of opens waits here, so that each is checked against those that have finished.
+        let permit = acquire(threads).await.map_err(to_region_error)?;
+        if !is_copy {
+            self.check_room(region)?;
+        }
+        let store =
+            run_with(permit, move || files.open(region, options, served)).await.map_err(to_region_error)?;
         let create = || Region {
             store,
             write_lock: Arc::default(),
@@ -265,19 +289,28 @@ impl Regions {
     }
 }
 
-/// Runs blocking work under a permit from `threads`. The permit is held until the work ends, even if the
-/// caller is cancelled.
+async fn acquire(threads: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, KeyValueError> {
+    Arc::clone(threads).acquire_owned().await.map_err(|error| KeyValueError::Storage(error.to_string()))
+}
+
+/// Runs blocking work under a permit from `threads`.
 async fn run_blocking<T: Send + 'static>(
     threads: &Arc<Semaphore>,
     work: impl FnOnce() -> Result<T, KeyValueError> + Send + 'static,
 ) -> Result<T, KeyValueError> {
-    let failed = |error: &dyn std::fmt::Display| KeyValueError::Storage(error.to_string());
-    let place = Arc::clone(threads).acquire_owned().await.map_err(|error| failed(&error))?;
+    run_with(acquire(threads).await?, work).await
+}
+
+/// Runs blocking work. The permit is held until the work ends, even if the caller is cancelled.
+async fn run_with<T: Send + 'static>(
+    permit: OwnedSemaphorePermit,
+    work: impl FnOnce() -> Result<T, KeyValueError> + Send + 'static,
+) -> Result<T, KeyValueError> {
     let work = move || {
-        let _place = place;
+        let _permit = permit;
         work()
     };
-    io_hooks::spawn_blocking(work).await.map_err(|error| failed(&error))?
+    io_hooks::spawn_blocking(work).await.map_err(|error| KeyValueError::Storage(error.to_string()))?
 }
 
 impl RegionStores {

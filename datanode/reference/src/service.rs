@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use datanode::{
     Epoch, FollowerGuard, FollowerState, KeyRange, NotConfirmed, NotWritable, RegionAliveKeeper, RegionId,
+    RequestKind,
 };
 use metasrv_proto::admin::key_value_server::KeyValue;
 use metasrv_proto::admin::{
@@ -16,6 +17,8 @@ use tonic::{Request, Response, Status};
 
 use super::backend::Backend;
 use super::content::ScannedPage;
+use super::metrics::{Metrics, Operation};
+use super::warm_up::WarmUpLimit;
 
 /// Maximum size of a gRPC request: the largest pair, plus headroom.
 pub const MAX_MESSAGE_BYTES: usize = 2 << 20;
@@ -40,21 +43,38 @@ pub struct KeyValueService {
     node: u64,
     regions: Arc<dyn Backend>,
     keeper: Arc<RegionAliveKeeper>,
-    started: Instant,
-    /// Time after `started` from which the status no longer reports a warm-up.
-    warm_up_limit: Duration,
+    warm_up_limit: Arc<WarmUpLimit>,
+    metrics: Option<Arc<Metrics>>,
 }
 
 impl KeyValueService {
     /// Creates the service of node `node`. `keeper` decides which of the regions are writable.
     pub fn new(node: u64, regions: Arc<dyn Backend>, keeper: Arc<RegionAliveKeeper>) -> KeyValueService {
         regions.attach(&keeper);
-        KeyValueService { node, regions, keeper, started: Instant::now(), warm_up_limit: Duration::MAX }
+        KeyValueService { node, regions, keeper, warm_up_limit: Arc::default(), metrics: None }
     }
 
     /// Limits the time for which the status reports that followers are warming up.
-    pub fn with_warm_up_limit(self, warm_up_limit: Duration) -> KeyValueService {
+    pub fn with_warm_up_limit(self, warm_up_limit: Arc<WarmUpLimit>) -> KeyValueService {
         KeyValueService { warm_up_limit, ..self }
+    }
+
+    /// Records each request in `metrics`, if there are any.
+    pub fn with_metrics(self, metrics: Option<Arc<Metrics>>) -> KeyValueService {
+        KeyValueService { metrics, ..self }
+    }
+
+    async fn measure<T>(
+        &self,
+        operation: Operation,
+        request: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let began = self.metrics.as_ref().map(|metrics| (metrics, Instant::now()));
+        let result = request.await;
+        if let Some((metrics, began)) = began {
+            metrics.observe(operation, began, result.as_ref().err());
+        }
+        result
     }
 
     /// Writes one pair, and returns the epoch of the write.
@@ -62,7 +82,7 @@ impl KeyValueService {
     /// # Errors
     /// The gRPC status for the client, as listed in docs/deploy/key-value-store.md.
     pub async fn write(&self, put: PutRequest) -> Result<Epoch, Status> {
-        self.change(put.region_id, put.key, Some(put.value)).await
+        self.measure(Operation::Put, self.change(put.region_id, put.key, Some(put.value))).await
     }
 
     async fn change(&self, region_id: u64, key: Vec<u8>, value: Option<Vec<u8>>) -> Result<Epoch, Status> {
@@ -74,8 +94,49 @@ impl KeyValueService {
         let guard = self.keeper.admit(region, &key, gap).await;
         let guard = guard.or_else(|error| self.regions.stale_guard(region).ok_or(error))?;
         let epoch = guard.epoch();
-        self.regions.write(&self.keeper, guard, key, value).await?;
-        Ok(epoch)
+        let request = self.keeper.track_request(region, RequestKind::Write);
+        let written = self.regions.write(&self.keeper, guard, key, value).await;
+        request.finish(&written);
+        written.map(|()| epoch)
+    }
+
+    async fn read_value(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
+        let GetRequest { region_id, key, max_age_ms } = request.into_inner();
+        check_size("key", &key, MAX_KEY_BYTES)?;
+        let region = region(region_id)?;
+        if let Some(guard) = self.follower_guard(region, Some(&key), max_age_ms).await? {
+            let value = self.regions.get(region, &key).await?;
+            guard.check()?;
+            return Ok(Response::new(GetResponse { value }));
+        }
+        self.keeper.covers(region, &key)?;
+        let value = self.read(region, max_age_ms, self.regions.get(region, &key)).await?;
+        // Check again, because a split may have moved the key to another region during the read.
+        self.keeper.covers(region, &key)?;
+        Ok(Response::new(GetResponse { value }))
+    }
+
+    async fn read_page(&self, request: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
+        let ScanRequest { region_id, start, limit, max_age_ms } = request.into_inner();
+        // A client continues a scan at the last key plus a zero byte, so `start` may exceed the key limit by
+        // that byte.
+        check_size("start", start.strip_suffix(&[0]).unwrap_or(&start), MAX_KEY_BYTES)?;
+        let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+        let region = region(region_id)?;
+        if let Some(guard) = self.follower_guard(region, None, max_age_ms).await? {
+            let page = self.regions.scan(region, &start, limit, guard.range()).await?;
+            guard.check()?;
+            return Ok(scan_response(page, guard.range().cloned()));
+        }
+        let range = self.keeper.range(region);
+        let scanned =
+            self.read(region, max_age_ms, self.regions.scan(region, &start, limit, range.as_ref())).await?;
+        if self.keeper.range(region) != range {
+            return Err(Status::failed_precondition(format!(
+                "the key range of region {region} changed during the request. Refresh the route and retry"
+            )));
+        }
+        Ok(scan_response(scanned, range))
     }
 
     /// Admits a read at a follower. Returns `None` unless the region is open here only as a follower: a
@@ -99,12 +160,17 @@ impl KeyValueService {
         max_age_ms: Option<u64>,
         read: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
+        let request = self.keeper.track_request(region, RequestKind::Read);
         let confirmed = self.read_and_confirm(region, max_age_ms, read);
-        let Some(limit) = self.regions.read_timeout() else { return confirmed.await };
-        tokio::time::timeout(limit, confirmed).await.unwrap_or_else(|_| {
-            let cause = self.regions.outage().unwrap_or_else(|| "the bucket is slow".to_owned());
-            Err(Status::unavailable(format!("the read did not finish within {limit:?}: {cause}")))
-        })
+        let result = match self.regions.read_timeout() {
+            None => confirmed.await,
+            Some(limit) => tokio::time::timeout(limit, confirmed).await.unwrap_or_else(|_| {
+                let cause = self.regions.outage().unwrap_or_else(|| "the bucket is slow".to_owned());
+                Err(Status::unavailable(format!("the read did not finish within {limit:?}: {cause}")))
+            }),
+        };
+        request.finish(&result);
+        result
     }
 
     /// Runs `read`, and confirms that the result includes every write acknowledged more than `max_age_ms`
@@ -180,47 +246,16 @@ impl KeyValue for KeyValueService {
 
     async fn delete(&self, request: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
         let DeleteRequest { region_id, key } = request.into_inner();
-        let Epoch(epoch) = self.change(region_id, key, None).await?;
+        let Epoch(epoch) = self.measure(Operation::Delete, self.change(region_id, key, None)).await?;
         Ok(Response::new(DeleteResponse { epoch }))
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        let GetRequest { region_id, key, max_age_ms } = request.into_inner();
-        check_size("key", &key, MAX_KEY_BYTES)?;
-        let region = region(region_id)?;
-        if let Some(guard) = self.follower_guard(region, Some(&key), max_age_ms).await? {
-            let value = self.regions.get(region, &key).await?;
-            guard.check()?;
-            return Ok(Response::new(GetResponse { value }));
-        }
-        self.keeper.covers(region, &key)?;
-        let value = self.read(region, max_age_ms, self.regions.get(region, &key)).await?;
-        // Check again, because a split may have moved the key to another region during the read.
-        self.keeper.covers(region, &key)?;
-        Ok(Response::new(GetResponse { value }))
+        self.measure(Operation::Get, self.read_value(request)).await
     }
 
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
-        let ScanRequest { region_id, start, limit, max_age_ms } = request.into_inner();
-        // A client continues a scan at the last key plus a zero byte, so `start` may exceed the key limit by
-        // that byte.
-        check_size("start", start.strip_suffix(&[0]).unwrap_or(&start), MAX_KEY_BYTES)?;
-        let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-        let region = region(region_id)?;
-        if let Some(guard) = self.follower_guard(region, None, max_age_ms).await? {
-            let page = self.regions.scan(region, &start, limit, guard.range()).await?;
-            guard.check()?;
-            return Ok(scan_response(page, guard.range().cloned()));
-        }
-        let range = self.keeper.range(region);
-        let scanned =
-            self.read(region, max_age_ms, self.regions.scan(region, &start, limit, range.as_ref())).await?;
-        if self.keeper.range(region) != range {
-            return Err(Status::failed_precondition(format!(
-                "the key range of region {region} changed during the request. Refresh the route and retry"
-            )));
-        }
-        Ok(scan_response(scanned, range))
+        self.measure(Operation::Scan, self.read_page(request)).await
     }
 
     async fn status(
@@ -228,6 +263,7 @@ impl KeyValue for KeyValueService {
         _: Request<DatanodeStatusRequest>,
     ) -> Result<Response<DatanodeStatusResponse>, Status> {
         let (past, followers) = (self.keeper.past_their_leases(), self.keeper.followers());
+        let missing = self.keeper.readiness_obstacle();
         let count = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
         Ok(Response::new(DatanodeStatusResponse {
             node_id: self.node,
@@ -238,7 +274,8 @@ impl KeyValue for KeyValueService {
             storage_outage: self.regions.outage().or_else(|| failed_checks(&self.keeper)).unwrap_or_default(),
             followers: count(followers.len()),
             followers_warm: count(followers.iter().filter(|copy| copy.state == FollowerState::Warm).count()),
-            warming_up: !self.keeper.is_warmed_up() && self.started.elapsed() < self.warm_up_limit,
+            warming_up: missing.is_some() || (!self.keeper.is_warmed_up() && !self.warm_up_limit.is_over()),
+            not_ready: missing.unwrap_or_default(),
             region_loads: self.regions.loads(),
             storage_changed: self.keeper.is_storage_changed(),
         }))

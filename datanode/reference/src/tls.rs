@@ -35,6 +35,8 @@ pub struct DatanodeTls {
     pub client: Option<ClientTls>,
     /// TLS for the datanode's own port. `None` means plaintext.
     pub server: Option<ServerTls>,
+    /// The files and the client policy of `server`, for a port with another protocol.
+    pub port_settings: Option<(TlsFiles, Clients)>,
 }
 
 impl DatanodeTls {
@@ -65,8 +67,10 @@ impl DatanodeTls {
             _ => None,
         };
         let server = wanted.map(|clients| ServerTls::new(files.clone(), clients, b"h2")).transpose();
-        let made = server
-            .and_then(|server| Ok(DatanodeTls { client: Some(ClientTls::new(files.clone())?), server }));
+        let port_settings = wanted.map(|clients| (files.clone(), clients));
+        let made = server.and_then(|server| {
+            Ok(DatanodeTls { client: Some(ClientTls::new(files.clone())?), server, port_settings })
+        });
         let secure = made.unwrap_or_else(|error| {
             reader.problems.push(format!("--tls-ca, --tls-certificate, --tls-key: {error}"));
             DatanodeTls::default()
@@ -76,6 +80,7 @@ impl DatanodeTls {
         {
             let name = format!("datanode/{cluster}/{node}");
             let host = host.and_then(address::certified_host).filter(|_| secure.server.is_some());
+            secure.server.iter().zip(host).for_each(|(server, host)| server.require_host(host));
             let used = CertificateUsage { host, is_client: true, name: Some(&name) };
             for fault in files.faults(&used, SystemTime::now()).unwrap_or_default() {
                 reader.report_warning("tls-certificate", &fault.why);

@@ -157,6 +157,7 @@ impl DatanodeSession {
             peer: Some(Peer { id: self.shared.client.member_id(), addr: self.shared.addr.clone() }),
             node_epoch: self.shared.node_epoch.load(Ordering::Acquire),
             incarnation_nonce: self.shared.nonce,
+            awaits_readiness: self.shared.keeper.health.awaits_readiness(),
             ..HeartbeatRequest::default()
         }
     }
@@ -233,6 +234,10 @@ impl SessionNode for DatanodeSession {
             tracing::trace!(sequence = response.sequence, "heartbeat response received");
             if response.region_lease.is_some() {
                 shared.keeper.health.set_storage_changed(response.storage_changed);
+            }
+            // A pushed message answers no request.
+            if response.sequence != 0 || response.region_lease.is_some() {
+                shared.keeper.health.record_readiness(&response.not_ready);
             }
             if response.storage_checks_wanted {
                 shared.keeper.health.note_checks_wanted();

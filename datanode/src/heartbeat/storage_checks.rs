@@ -33,7 +33,7 @@ const ABANDON_AFTER: Duration = Duration::from_secs(4);
 /// Minimum time between two unscheduled heartbeats for changed evidence.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Samples the writes in flight, forever.
+/// Samples the writes in flight and the failed requests, forever.
 pub(crate) async fn sample_writes(keeper: Arc<RegionAliveKeeper>) {
     let mut sampler = ProgressSampler::default();
     loop {
@@ -42,6 +42,8 @@ pub(crate) async fn sample_writes(keeper: Arc<RegionAliveKeeper>) {
         // A hung write can outlive the closing of its region, which another datanode then serves.
         progress.stuck.retain(|(region, _)| keeper.open_regions().get(*region).is_some());
         keeper.health.record_progress(progress);
+        let epoch_of = |region| keeper.region(region).map(|open| open.epoch());
+        keeper.health.record_failing(keeper.health.requests.sample(epoch_of, Instant::now()));
     }
 }
 

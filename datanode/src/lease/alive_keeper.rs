@@ -28,7 +28,7 @@ use crate::lease::read_guard::ReadGuard;
 use crate::lease::region_lease::{EVERY_EPOCH, GrantEffect, LeaseInit, RegionLeaseHandle};
 use crate::lease::region_report::{BRIEF_REPORT_THRESHOLD, RegionReporter, ReportBody};
 use crate::lease::write_guard::{InFlightWrites, NotWritable, WriteGuard, WriteTicket};
-use crate::lease::write_health::{HealthTracker, WriteHealth};
+use crate::lease::write_health::HealthTracker;
 use crate::lease::write_progress::ActiveRegions;
 use crate::region_server::{OpenOptions, RegionRole, RegionServer, RegionServerEvent};
 use crate::response_handler::{HandleControl, HandlerError, HeartbeatResponseHandler, ResponseContext};
@@ -36,6 +36,7 @@ use crate::response_handler::{HandleControl, HandlerError, HeartbeatResponseHand
 /// Minimum time after a full region list before another is sent in an unscheduled heartbeat, in milliseconds.
 const MIN_FULL_LIST_INTERVAL_MS: u64 = 500;
 
+mod evidence;
 mod following;
 mod given_up;
 mod watch;
@@ -192,14 +193,6 @@ impl RegionAliveKeeper {
         let now = self.clock.now();
         let open = self.open_regions();
         open.iter().filter(|(_, open)| open.is_past_its_lease(now)).map(|(region, _)| *region).collect()
-    }
-
-    /// Returns the results of the latest storage checks, and the regions whose writes are stuck.
-    ///
-    /// Use it for a status page or metrics. Do not fail a liveness probe on it: a restart does not repair the
-    /// storage, and an outage would restart every datanode.
-    pub fn write_health(&self) -> WriteHealth {
-        self.health.snapshot()
     }
 
     /// Returns the lease handle of a region, or `None` if the region is not open.

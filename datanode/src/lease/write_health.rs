@@ -1,8 +1,8 @@
-//! The evidence of whether this datanode can write: the results of its storage checks, and its stuck writes.
+//! The evidence of whether this datanode can serve: its storage checks, its stuck writes and its failing requests.
 //!
 //! `heartbeat/storage_checks.rs` runs the checks. All times are Tokio's, so tests can use virtual time.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use metasrv_proto::admin;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::lease::requests::{FailingRegion, RequestLog};
 use crate::lease::write_progress::WriteProgress;
 
 /// Number of equal results in a row on which metasrv acts.
@@ -19,13 +20,13 @@ pub(crate) const DECISIVE_CHECKS: u32 = 5;
 /// Time for which checks run once a second after metasrv asked for them, or after a region failed.
 const ALERT_TIME: Duration = Duration::from_secs(5);
 
-/// Maximum number of stuck regions that a heartbeat lists.
+/// Maximum number of stuck or failing regions that a heartbeat lists.
 const MAX_LISTED_REGIONS: usize = 64;
 
 /// Maximum number of rewound regions that wait for a heartbeat. Further ones are only logged.
 const MAX_REWOUND_REGIONS: usize = 1_000;
 
-/// Maximum length of a check's error, in bytes.
+/// Maximum length of a reported error, in bytes.
 const MAX_ERROR_BYTES: usize = 512;
 
 /// Whether a datanode can write, as it reports to metasrv. Returned by
@@ -47,12 +48,15 @@ pub struct WriteHealth {
     /// The open regions that have writes in flight, none of which has ended for five seconds. The ids are in
     /// ascending order.
     pub stuck_regions: Vec<RegionId>,
+    /// The open regions whose tracked requests keep failing, or whose data is damaged, in ascending order.
+    pub failing_regions: Vec<RegionId>,
 }
 
 /// Collects the evidence, and signals the changes that need a check or a heartbeat.
 #[derive(Default)]
 pub(crate) struct HealthTracker {
     state: Mutex<State>,
+    pub(crate) requests: RequestLog,
     /// Notified when checks must run once a second, to end an idle wait.
     pub(crate) alerted: Notify,
     /// Notified when metasrv should get the evidence before the next scheduled heartbeat.
@@ -63,6 +67,10 @@ pub(crate) struct HealthTracker {
 struct State {
     run: Option<CheckRun>,
     progress: WriteProgress,
+    failing: BTreeMap<RegionId, FailingRegion>,
+    has_passed_check: bool,
+    /// The leader's latest reason why this process is not ready. `None` before its first answer. Once empty, it stays so.
+    not_ready: Option<String>,
     /// Time at which a region was last given up or failed to open.
     region_failed_at: Option<Instant>,
     /// Time of the last response with `storage_checks_wanted`.
@@ -101,6 +109,7 @@ impl HealthTracker {
         };
         state.run = Some(CheckRun { count, first_began, latest_began: began, error: error.clone() });
         let answers_request = state.unanswered_request.take_if(|at| *at <= began).is_some();
+        state.has_passed_check |= error.is_none();
         drop(state);
         match (error, previous) {
             (Some(error), _) if has_flipped => tracing::warn!(error, "a storage check failed"),
@@ -109,6 +118,7 @@ impl HealthTracker {
             }
             (None, Some(run)) if has_flipped => {
                 tracing::info!(failures = run.count, "storage checks pass again");
+                self.requests.forget_failures();
             }
             _ => {}
         }
@@ -140,6 +150,45 @@ impl HealthTracker {
             _ => return,
         }
         self.changed.notify_one();
+    }
+
+    /// Stores the latest sample of the failing requests.
+    pub(crate) fn record_failing(&self, failing: BTreeMap<RegionId, FailingRegion>) {
+        let (first, regions) =
+            (failing.first_key_value().map(|(region, it)| (*region, it.error.clone())), failing.len());
+        let was_empty = std::mem::replace(&mut self.state().failing, failing).is_empty();
+        match (first, was_empty) {
+            (Some((region, error)), true) => tracing::warn!(regions, %region, error, "requests keep failing"),
+            (None, false) => tracing::info!("requests no longer fail"),
+            _ => return,
+        }
+        self.alerted.notify_one();
+        self.changed.notify_one();
+    }
+
+    /// Returns whether heartbeats must ask the leader if this process is ready.
+    pub(crate) fn awaits_readiness(&self) -> bool {
+        self.state().not_ready.as_ref().is_none_or(|why| !why.is_empty())
+    }
+
+    /// Stores the leader's answer to that question.
+    pub(crate) fn record_readiness(&self, not_ready: &str) {
+        let known = &mut self.state().not_ready;
+        if known.as_ref().is_none_or(|why| !why.is_empty()) {
+            *known = Some(not_ready.to_owned());
+        }
+    }
+
+    pub(crate) fn readiness_obstacle(&self, has_check: bool) -> Option<String> {
+        let state = self.state();
+        match (&state.not_ready, state.run.as_ref().and_then(|run| run.error.as_ref())) {
+            (None, _) => Some("it has not reached metasrv".to_owned()),
+            (_, error) if has_check && !state.has_passed_check => Some(error.map_or_else(
+                || "it has not passed a storage check yet".to_owned(),
+                |error| format!("its storage check fails: {error}"),
+            )),
+            (Some(why), _) => Some(why.clone()).filter(|why| !why.is_empty()),
+        }
     }
 
     /// Notes that a region was given up or failed to open. The storage may be the cause.
@@ -190,6 +239,7 @@ impl HealthTracker {
         let state = self.state();
         state.run.as_ref().is_some_and(|run| run.error.is_none() && run.count >= DECISIVE_CHECKS)
             && !state.progress.has_slow_writes
+            && state.failing.values().all(|region| !region.has_no_success)
             && !is_within(state.wanted_at.max(state.region_failed_at), ALERT_TIME)
     }
 
@@ -205,14 +255,17 @@ impl HealthTracker {
     pub(crate) fn snapshot(&self) -> WriteHealth {
         let state = self.state();
         let stuck_regions = state.progress.stuck.iter().map(|(region, _)| *region).collect();
-        let Some(run) = &state.run else { return WriteHealth { stuck_regions, ..WriteHealth::default() } };
+        let failing_regions = state.failing.keys().copied().collect();
+        let Some(run) = &state.run else {
+            return WriteHealth { stuck_regions, failing_regions, ..WriteHealth::default() };
+        };
         let (passed_checks, failed_checks) =
             if run.error.is_some() { (0, run.count) } else { (run.count, 0) };
         let (duration, error) = (run.first_began.elapsed(), run.error.clone());
-        WriteHealth { passed_checks, failed_checks, duration, error, stuck_regions }
+        WriteHealth { passed_checks, failed_checks, duration, error, stuck_regions, failing_regions }
     }
 
-    /// Returns the report for a heartbeat, or `None` if there is neither a storage check nor a stuck write.
+    /// Returns the report for a heartbeat, or `None` if there is no storage check and nothing to report.
     pub(crate) fn report(&self, has_check: bool) -> Option<admin::WriteHealth> {
         let state = self.state();
         let stuck = &state.progress.stuck;
@@ -223,11 +276,24 @@ impl HealthTracker {
             latest_ms_ago: elapsed_ms(run.latest_began),
             error: run.error.clone().unwrap_or_default(),
         });
-        (has_check || !stuck.is_empty()).then(|| admin::WriteHealth {
-            storage_checks: has_check.then(|| checks.unwrap_or_default()),
-            stuck_region_ids: stuck.iter().take(MAX_LISTED_REGIONS).map(|(region, _)| region.0).collect(),
-            stuck_regions: u64::try_from(stuck.len()).unwrap_or(u64::MAX),
-            stuck_ms: stuck.iter().map(|(_, since)| *since).min().map_or(0, elapsed_ms),
+        let (failing, requests_succeed) = (&state.failing, self.requests.take_success());
+        let count = |regions: usize| u64::try_from(regions).unwrap_or(u64::MAX);
+        let request_failures = failing.values().next().map(|first| admin::RequestFailures {
+            region_ids: failing.keys().take(MAX_LISTED_REGIONS).map(|region| region.0).collect(),
+            regions: count(failing.len()),
+            regions_without_success: count(failing.values().filter(|it| it.has_no_success).count()),
+            for_ms: failing.values().map(|it| it.since).min().map_or(0, elapsed_ms),
+            error: truncate(first.error.clone()),
+        });
+        (has_check || !stuck.is_empty() || !failing.is_empty() || requests_succeed).then(|| {
+            admin::WriteHealth {
+                request_failures,
+                requests_succeed,
+                storage_checks: has_check.then(|| checks.unwrap_or_default()),
+                stuck_region_ids: stuck.iter().take(MAX_LISTED_REGIONS).map(|(region, _)| region.0).collect(),
+                stuck_regions: count(stuck.len()),
+                stuck_ms: stuck.iter().map(|(_, since)| *since).min().map_or(0, elapsed_ms),
+            }
         })
     }
 }

@@ -12,7 +12,7 @@ use tonic::Status;
 use tonic::metadata::MetadataValue;
 
 use crate::instructions::region_work::panic_message;
-use crate::{NotAdmitted, RegionError};
+use crate::{NotAdmitted, RegionError, TrackedRequest};
 
 /// The gRPC metadata key and HTTP header that mark a reply as [`RETRY`] or [`UNKNOWN`]. Forwarding repeats
 /// only marked replies, so a service may use any status code for its own errors.
@@ -112,6 +112,16 @@ impl From<Error> for RegionError {
             Error::Fenced { newest } => RegionError::fenced(newest),
             other => RegionError::new(other.to_string()),
         }
+    }
+}
+
+/// Records the outcome of a request that its region had admitted.
+pub(super) fn record_outcome(request: TrackedRequest<'_>, error: Option<&Error>) {
+    match error {
+        None => request.succeeded(),
+        Some(Error::Rejected(_) | Error::Fenced { .. }) => request.refused(),
+        Some(error) if error.is_overloaded() => request.refused(),
+        Some(error) => request.failed(error),
     }
 }
 

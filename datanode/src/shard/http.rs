@@ -74,15 +74,21 @@ impl<AppState: Sync> FromRequestParts<AppState> for MaxAge {
     }
 }
 
-/// A handler for a readiness probe. Returns status 200 once [`Node::is_warmed_up`], and 503 before that and
-/// during a shutdown.
+/// A handler for a readiness probe. Returns status 200 once [`Node::is_warmed_up`] and there is no
+/// [`Node::readiness_obstacle`], and 503 before that and during a shutdown.
 pub async fn ready<S: Shard>(State(node): State<Node<S>>) -> (StatusCode, &'static str) {
     if node.forwarder.is_stopping.load(Ordering::Relaxed) {
         (StatusCode::SERVICE_UNAVAILABLE, "the node is stopping\n")
-    } else if node.is_warmed_up() {
-        (StatusCode::OK, "ready\n")
-    } else {
+    } else if !node.is_warmed_up() {
         (StatusCode::SERVICE_UNAVAILABLE, "followers are loading\n")
+    } else if let Some(why) = node.readiness_obstacle() {
+        tracing::info!(why, "the node is not ready");
+        (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the node has not shown that it can serve; its log has the reason\n",
+        )
+    } else {
+        (StatusCode::OK, "ready\n")
     }
 }
 

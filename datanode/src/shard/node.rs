@@ -180,6 +180,12 @@ impl<S: Shard> Node<S> {
         self.shared.keeper.is_warmed_up()
     }
 
+    /// Returns the reason why this process has not shown yet that it can serve. See
+    /// [`RegionAliveKeeper::readiness_obstacle`](crate::RegionAliveKeeper::readiness_obstacle).
+    pub fn readiness_obstacle(&self) -> Option<String> {
+        self.shared.keeper.readiness_obstacle()
+    }
+
     /// Waits until [`Node::is_warmed_up`]. Returns `false` if `limit` expires first.
     pub async fn warmed_up(&self, limit: Duration) -> bool {
         self.running.heartbeats.warmed_up(limit).await

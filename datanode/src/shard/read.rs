@@ -8,11 +8,12 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::copy::RegionCopy;
+use super::error::record_outcome;
 use super::metrics::Operation;
 use super::node::{ADMIT_WAIT, Node, REOPEN_POLL, Shared};
 use super::region::Region;
 use super::{Error, Result, Shard, Store as _};
-use crate::{NotConfirmed, ReadGuard, RegionId};
+use crate::{NotConfirmed, ReadGuard, RegionId, RequestKind};
 
 impl<S: Shard> Node<S> {
     /// Calls `view` on the state of the key's region, and returns its result. The state includes every write
@@ -95,6 +96,7 @@ impl<S: Shard> Shared<S> {
         let read = async {
             let (region, guard, (generation, output)) = self.read_state(key, view).await?;
             region.reads.fetch_add(1, Ordering::Relaxed);
+            let request = self.keeper.track_request(region.claim.region, RequestKind::Read);
             let confirmed = match age {
                 Some(age) => guard.confirm_within(age).await,
                 None => guard.confirm().await,
@@ -102,15 +104,20 @@ impl<S: Shard> Shared<S> {
             let error = match confirmed {
                 // The store may have confirmed the serial of a later state than the one that was read.
                 Ok(()) if self.server.store.serials().is_some() && region.generation() != generation => {
-                    Error::Retry(format!(
+                    request.refused();
+                    return Err(Error::Retry(format!(
                         "region {} was reloaded or moved during the read",
                         region.claim.region
-                    ))
+                    )));
                 }
-                Ok(()) => return Ok(output),
+                Ok(()) => {
+                    request.succeeded();
+                    return Ok(output);
+                }
                 Err(NotConfirmed::Replaced { newest, .. }) => Error::Fenced { newest },
                 Err(unknown) => Error::Retry(unknown.to_string()),
             };
+            record_outcome(request, Some(&error));
             self.give_up_if_fenced(&region, &error);
             Err(error)
         };

@@ -9,14 +9,14 @@ use futures_util::FutureExt as _;
 use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::error::{catch_panic, not_admitted};
+use super::error::{catch_panic, not_admitted, record_outcome};
 use super::forward::PossibleWrite;
 use super::metrics::{Operation, ReloadCause};
 use super::node::{ADMIT_WAIT, Node, REOPEN_POLL, Shared};
 use super::region::Region;
 use super::server::Tx;
 use super::{Error, Result, Serial, Shard, Store};
-use crate::WriteGuard;
+use crate::{RequestKind, WriteGuard};
 
 /// Interval at which a running write checks that its region still admits writes. A migration waits 200 ms for
 /// running writes.
@@ -89,14 +89,24 @@ impl<S: Shard> Shared<S> {
         let permit = self.step("get its turn", self.permit(key)).await;
         self.server.metrics.observe(Operation::Queue, began, permit.as_ref().err());
         let permit = permit?;
-        let (prepared, output) = tokio::select! {
+        let request = self.keeper.track_request(permit.guard.region(), RequestKind::Write);
+        let prepared = tokio::select! {
             biased;
-            prepared = Box::pin(self.prepare(&permit.region, key, work)) => prepared.inspect_err(|error| {
+            prepared = Box::pin(self.prepare(&permit.region, key, work)) => prepared,
+            error = self.stopped(&permit.guard) => {
+                request.refused();
+                return Err(error);
+            }
+        };
+        let (prepared, output) = match prepared {
+            Ok(prepared) => prepared,
+            Err(error) => {
                 if matches!(error, Error::Rejected(_)) {
                     permit.region.queue.record(permit.acquired_at.elapsed());
                 }
-            })?,
-            error = self.stopped(&permit.guard) => return Err(error),
+                record_outcome(request, Some(&error));
+                return Err(error);
+            }
         };
 
         let write = PossibleWrite::begin();
@@ -104,6 +114,7 @@ impl<S: Shard> Shared<S> {
         tokio::spawn(Arc::clone(self).commit(permit, prepared, reply));
         let committed = committed.await.map_err(|_| Error::Unknown("the commit was interrupted".to_owned()));
         self.panic_on_mismatch();
+        record_outcome(request, committed.as_ref().map_or_else(Some, |result| result.as_ref().err()));
         if committed
             .as_ref()
             .is_ok_and(|result| matches!(result, Err(Error::Retry(_) | Error::Fenced { .. })))

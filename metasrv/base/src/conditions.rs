@@ -5,12 +5,14 @@
 //! raised again within [`CONDITION_TTL`], so clearing it is optional.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin;
 use metasrv_settings::shell;
 use parking_lot::{Mutex, MutexGuard};
+
+use crate::format::format_count;
 
 /// Time after which a condition expires unless it is raised again. A rejected datanode retries every few
 /// seconds, which keeps its condition active.
@@ -23,6 +25,9 @@ const MAX_SUBJECTS: usize = 32;
 /// Size at which a condition's subject and description are truncated, in bytes. Both can contain untrusted
 /// names and addresses.
 const MAX_TEXT_BYTES: usize = 1_024;
+
+/// Remaining lifetime below which a certificate is reported. A week leaves time to replace it.
+const EXPIRY_WARNING: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// The severity of a condition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -175,7 +180,8 @@ kinds! {
         "keyspace has regions in several storages"
         "If the datanodes run different services, start each datanode with --keyspaces, listing only the \
          keyspaces of its service. Then create the keyspace again.";
-    /// Some regions have nowhere to fail over to: if their datanode fails, no other datanode can take them.
+    /// Some regions have nowhere to fail over to: if their datanode fails, no other datanode can take them, or
+    /// the others have too little room.
     NoSuccessor = "no_successor" Warning
         "regions have no failover target"
         "Start another datanode that uses the regions' storage, in a zone that the regions may use.";
@@ -189,7 +195,7 @@ kinds! {
         "leader cannot connect to a datanode's port"
         "Correct the datanode's --advertise-addr, or open that port to clients and to every replica.";
     /// A datanode has failed five storage checks in a row. In a storage check, the datanode makes a small
-    /// test write to its storage.
+    /// test write to its storage, and reads it. Failing requests in most of its regions have the same effect.
     NodeImpaired = "node_impaired" Warning
         "datanode is impaired"
         "Restore the datanode's access to its storage, or stop the datanode so that its regions fail over.";
@@ -254,6 +260,42 @@ kinds! {
         "datanode came back with another storage"
         "Restart the datanode with its former storage. If the change is intended, the warning ends when the new \
          storage has a region.";
+    /// Clients' requests to a region have failed or timed out for five seconds, or its data is damaged.
+    RequestsFail = "requests_fail" Warning
+        "requests fail on a datanode"
+        "Fix the quoted error. If it is the datanode's own, stop the datanode so that its regions fail over.";
+    /// A region or one of its copies is held back, because processes died while they opened it, or because it failed
+    /// on several datanodes.
+    RegionQuarantined = "region_quarantined" Warning
+        "region is quarantined"
+        "Fix the cause, for example with more memory for the datanodes. Then run `metactl region retry`, or wait for \
+         the next automatic retry.";
+    /// A member of etcd does not respond, while others do. One more failure may cost etcd its majority.
+    EtcdMemberDown = "etcd_member_down" Warning
+        "etcd member does not respond"
+        "Start the etcd member, or restore the network to it. If it was removed, take it out of --etcd-endpoints.";
+    /// The certificate of a datanode's port or of an etcd member expires within a week, or the one that a replica
+    /// presents to etcd does.
+    CertificateExpires = "certificate_expires" Warning
+        "certificate expires within a week"
+        "Replace the certificate and key files (docs/deploy/security.md). No restart is needed.";
+    /// A replica's lookup of a host name took more than a second, or got no answer. Connections use the last known
+    /// addresses meanwhile.
+    NameLookupSlow = "name_lookup_slow" Warning
+        "DNS is slow or down"
+        "Repair the name servers in the replica's /etc/resolv.conf. Until then, a host that changes its address is \
+         reached late, or not at all.";
+    /// etcd has refused a transaction as too large, because its limits are below the defaults. The leader writes
+    /// smaller batches for the next ten minutes.
+    StoreLimits = "store_limits" Warning
+        "etcd has lower limits than its defaults"
+        "Restart etcd with --max-txn-ops of at least 128 and --max-request-bytes of at least 1572864. Repeat any \
+         command that failed as too large.";
+    /// The metadata store rejects the transaction of a failover, with an error that a retry does not fix.
+    FailoverRejected = "failover_rejected" Bad
+        "metadata store rejects failovers"
+        "Fix the quoted error in etcd, or in the proxy before it (docs/deploy/etcd.md, Settings). The leader \
+         retries automatically.";
 }
 
 impl Kind {
@@ -336,6 +378,19 @@ impl Conditions {
         known.insert(key, Condition { kind, subject, description: what, since: now, last: now, count: 1 });
     }
 
+    /// Raises or clears [`Kind::CertificateExpires`] for a certificate with this expiry time.
+    pub fn check_expiry(&self, subject: &str, expiry: Option<SystemTime>, now: BootTime) {
+        let left = expiry.map(|expiry| expiry.duration_since(SystemTime::now()).ok());
+        let what = match left {
+            Some(None) => "the certificate has expired".to_owned(),
+            Some(Some(left)) if left < EXPIRY_WARNING => {
+                format!("the certificate expires within {}", format_count(left.as_secs() / 3_600 + 1, "hour"))
+            }
+            _ => return self.clear(Kind::CertificateExpires, subject),
+        };
+        self.raise(Kind::CertificateExpires, subject, &what, now);
+    }
+
     /// Clears a condition immediately, instead of waiting for it to expire.
     pub fn clear(&self, kind: Kind, subject: &str) {
         let over = self.lock().remove(&(kind, truncate(subject).to_owned()));
@@ -347,6 +402,11 @@ impl Conditions {
     /// Clears the conditions of this kind for all subjects.
     pub fn clear_all(&self, kind: Kind) {
         self.lock().retain(|(of, _), _| *of != kind);
+    }
+
+    /// Returns whether a condition is active.
+    pub fn has(&self, kind: Kind, subject: &str, now: BootTime) -> bool {
+        self.lock_unexpired(now).contains_key(&(kind, subject.to_owned()))
     }
 
     /// Returns all active conditions, ordered by kind.

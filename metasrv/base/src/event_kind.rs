@@ -73,6 +73,11 @@ event_kinds! {
     RegionEpochRaised = "region_epoch_raised";
     /// A datanode could not open a region, or stopped serving it.
     RegionOpenFailed = "region_open_failed";
+    /// The leader holds a region or one of its copies back, because processes died while they opened it, or because
+    /// it failed on several datanodes.
+    RegionQuarantined = "region_quarantined";
+    /// An operator retried a quarantined region with `metactl region retry`.
+    RegionRetried = "region_retried";
     /// An operator accepted the loss of a region's data with `metactl region accept-loss`, so that the region
     /// can be opened again.
     RegionLossAccepted = "region_loss_accepted";
@@ -105,7 +110,8 @@ event_kinds! {
     /// A datanode that the leader considered dead connected again.
     NodeReturned = "node_returned";
     /// A datanode failed five test writes to its storage in a row, or the leader failed five times in a row
-    /// to connect to the datanode's port. The datanode is now impaired, and gets no new regions.
+    /// to connect to the datanode's port, or requests fail in most of its regions. The datanode is now impaired, and
+    /// gets no new regions.
     NodeImpaired = "node_impaired";
     /// A datanode is no longer impaired (see `node_impaired`), and can get regions again. The datanode must
     /// first work without a fault, normally for 60 s.

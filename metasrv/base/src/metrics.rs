@@ -138,6 +138,8 @@ metrics! {
              knows the leader reports 0 for every verdict.";
         conditions: IntGaugeVec ["condition": CONDITION] "metasrv_conditions"
             "Number of active conditions (faults) of each kind that this replica has detected.";
+        log_lines_dropped: IntCounter [] "metasrv_log_lines_dropped_total"
+            "Log lines that this replica dropped, because its stderr was not read in time.";
     }
     "Heartbeats" {
         streams: IntGauge [] "metasrv_streams"
@@ -216,6 +218,8 @@ metrics! {
         nodes_unfit: IntGaugeVec ["state": UNFIT_STATE] "metasrv_nodes_unfit"
             "Number of live datanodes that are unfit to get new regions. A datanode becomes unfit if its \
              test writes to the storage fail, or if the leader cannot connect to its port.";
+        nodes_missing: IntGauge [] "metasrv_nodes_missing"
+            "Number of datanodes that are down, with or without regions. A cordoned datanode is not counted.";
         regions: IntGauge [] "metasrv_regions"
             "Number of regions that are assigned to a datanode.";
         region_grants: IntCounter [] "metasrv_region_grants_total"

@@ -146,6 +146,7 @@ impl Controller {
         monitors.fencing.tick(cx);
         let udp_due = monitors.udp_silence.tick(cx, now);
         monitors.ports.tick(cx, now);
+        monitors.quarantine.tick(cx, now);
         monitors.fleet_health.tick(cx, now);
         monitors.reachability.tick(cx, now);
         monitors.impairment.tick(cx, now);

@@ -7,6 +7,7 @@
 
 mod evacuation;
 mod reopening;
+mod targets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +25,8 @@ use metasrv_core::follower::FollowerState;
 use metasrv_core::grant::Reported;
 use metasrv_core::guard::{Rule, carried};
 use metasrv_core::id::{ClusterId, Incarnation, NodeId, NodeKey, RegionId};
-use metasrv_core::placement::{Group, admit_last_resorts};
+use metasrv_core::impairment::Fitness;
+use metasrv_core::placement::Group;
 use metasrv_core::procedure::ProcedureId;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::StoredEvent;
@@ -32,16 +34,13 @@ use metasrv_store::schema::event::{self, DataOutcome, RouteChange};
 use metasrv_store::store::MAX_CHANGES;
 use metasrv_store::store::fenced::CommitError;
 
-use crate::context::Context;
 use crate::context::tasks::Tasks;
 use crate::context::view::{self, RegionSnapshot};
+use crate::context::{Context, TICK_INTERVAL};
 use crate::procedures::transaction::RetryTimer;
 use metasrv_leader::mailbox::HeartbeatMailbox;
 use metasrv_leader::{Leader, ProbeState, RelocateError};
 use reopening::ReopenTracker;
-
-/// Maximum number of regions in one transaction. One change is reserved for the history entry.
-const MAX_BATCH_REGIONS: usize = MAX_CHANGES - 1;
 
 /// Interval between plans while their inputs are unchanged. Each plan walks the waiting regions.
 const REPLAN_INTERVAL: Duration = Duration::from_millis(500);
@@ -188,11 +187,19 @@ impl Failover {
             cx.leader.report_unserved(now);
             cx.leader.check_storages(now);
             cx.leader.report_unreadable_records(now);
+            let batch_size = cx.leader.writer().batch_size();
+            if batch_size + 1 < MAX_CHANGES {
+                let what = format!(
+                    "etcd refused a transaction as too large, so the leader changes at most {batch_size} records at once"
+                );
+                cx.leader.raise_condition(Kind::StoreLimits, "", &what, now);
+            }
         }
         let mut gone = cx.lost_nodes.clone();
         gone.extend(cx.leader.nodes().nodes_with_unserved_regions());
         if gone.is_empty() {
             self.waiting.clear();
+            cx.stranded_nodes.clear();
             (self.last_inputs, self.cursor) = (None, None);
             if cx.impairment.decisions.is_empty() {
                 self.isolated.clear();
@@ -203,7 +210,7 @@ impl Failover {
             }
             return;
         }
-        if now < self.retry_timer.until() {
+        if now < self.retry_timer.until() || cx.is_brake_undecided {
             return;
         }
         let verdict = cx.brake_decision(now);
@@ -215,7 +222,7 @@ impl Failover {
         if self.cursor.is_none() {
             self.waiting.clear();
         }
-        self.plan_at = now + REPLAN_INTERVAL;
+        self.plan_at = now + if cx.doubted_nodes.is_empty() { REPLAN_INTERVAL } else { TICK_INTERVAL };
         if !cx.settings.maintenance() {
             self.plan_page(cx, &inputs.0, &verdict, now);
         }
@@ -283,16 +290,14 @@ impl Failover {
                 regions,
             })
             .collect();
-        let mut candidates = view::candidates(cx, cluster, now);
-        // A region that its live datanode gave up in an outage can wait for that datanode.
-        if lost.iter().any(|lost| cx.lost_nodes.contains(&lost.key)) {
-            admit_last_resorts(&mut candidates);
-        }
+        let candidates =
+            targets::candidates(cx, cluster, lost.iter().any(|lost| cx.lost_nodes.contains(&lost.key)), now);
         let has_groups = lost.iter().flat_map(|lost| &lost.regions).any(|region| region.group.is_some());
         let mut counted = has_groups.then(|| CountedGroups::take(&mut self.groups, cx, cluster, now));
         let no_groups = BTreeMap::new();
         let restarting = cx.settings.restarting_nodes(cluster, now);
-        let successors = cx.leader.successors(cluster, held.iter().flatten().map(|held| held.region));
+        let mut successors = cx.leader.successors(cluster, held.iter().flatten().map(|held| held.region));
+        let retried = targets::prefer_untried(cx, lost, &candidates, &mut successors);
         let situation = Situation {
             gone: &gone,
             grant_wait: cx.leader.timing().grant_wait(),
@@ -304,6 +309,8 @@ impl Failover {
             groups: counted.as_ref().map_or(&no_groups, |counted| &counted.groups),
         };
         let Plan { mut takeovers, stays } = plan_with_followers(&situation, &successors, now);
+        mark_stranded(cx, lost, &stays);
+        takeovers.retain(|it| retried.get(&it.region).is_none_or(|failures| failures.is_untried(it.to)));
         for stay in &stays {
             if let BlockReason::MayBeWritten { until, .. } = &stay.why {
                 self.plan_at = self.plan_at.min(*until);
@@ -342,8 +349,26 @@ impl Failover {
     fn start_batches(&mut self, cx: &mut Context, changes: Vec<(RouteChange, String)>, is_evacuation: bool) {
         let is_isolated = |change: &(RouteChange, String)| self.isolated.contains_key(&change.0.region);
         let (apart, together): (Vec<_>, Vec<_>) = changes.into_iter().partition(is_isolated);
-        for batch in together.chunks(MAX_BATCH_REGIONS).chain(apart.chunks(1)) {
+        for batch in together.chunks(cx.leader.writer().batch_size()).chain(apart.chunks(1)) {
             self.start_batch(cx, batch, is_evacuation);
+        }
+    }
+}
+
+/// Records the datanodes whose planned regions all lack a target. No failover of theirs is in progress.
+fn mark_stranded(cx: &mut Context, lost: &[LostNodeSnapshot], stays: &[BlockedFailover<'_>]) {
+    let mut dead_ends: BTreeMap<NodeId, usize> = BTreeMap::new();
+    for stay in stays {
+        if matches!(stay.why, BlockReason::NoData { .. } | BlockReason::NoNode | BlockReason::EpochsSpent) {
+            *dead_ends.entry(stay.node).or_default() += 1;
+        }
+    }
+    cx.stranded_nodes.retain(|node| cx.lost_nodes.contains(node));
+    for node in lost {
+        if dead_ends.get(&node.key.id) == Some(&node.regions.len()) {
+            cx.stranded_nodes.insert(node.key);
+        } else {
+            cx.stranded_nodes.remove(&node.key);
         }
     }
 }
@@ -420,6 +445,7 @@ fn withhold(
 impl Failover {
     fn start_batch(&mut self, cx: &mut Context, batch: &[(RouteChange, String)], is_evacuation: bool) {
         let trusted_until = cx.leader.clock().now() + SILENCE_GRACE_PERIOD;
+        cx.leader.expect_regions(batch.iter().map(|(change, _)| (change.region, change.to)));
         for (change, _) in batch {
             let nodes = cx.leader.nodes();
             let by_silence =
@@ -509,6 +535,7 @@ impl Failover {
         match outcome {
             Ok(_) => {
                 self.retry_timer.reset();
+                cx.leader.metrics().found.clear(Kind::FailoverRejected, "");
                 cx.claims.bump_capacity_version();
                 for change in &batch {
                     self.isolated.remove(&change.region);
@@ -551,6 +578,12 @@ impl Failover {
                             }
                         }
                     }
+                    // The store refused the size, so plan smaller batches at once.
+                    _ if batch.len() > cx.leader.writer().batch_size() => {}
+                    RelocateError::Commit(CommitError::Refused(error)) if !error.is_retryable() => {
+                        cx.leader.raise_condition(Kind::FailoverRejected, "", &error.to_string(), now);
+                        self.retry_timer.record_failure(now);
+                    }
                     _ => self.retry_timer.record_failure(now),
                 }
             }
@@ -574,7 +607,7 @@ struct LostNodeSnapshot {
 
 impl Failover {
     /// Copies a datanode's state with up to `limit` regions that follow `after`. Skips regions that are
-    /// claimed or not due. For a live datanode, includes only the regions that it cannot lead.
+    /// claimed or not due. For a live datanode, includes only the regions that it cannot lead and no quarantine holds.
     fn snapshot_node(
         &self,
         cx: &Context,
@@ -596,7 +629,11 @@ impl Failover {
             let remaining = entry.regions.iter_after(after).map(|(id, _)| id);
             remaining.filter(|id| is_free(id)).take(limit).filter_map(snapshot).collect()
         } else {
-            let unserved: BTreeSet<RegionId> = entry.unserved_regions().collect();
+            let must_leave =
+                cx.claims.is_draining(key) || entry.write_health.vitals.fitness() > Fitness::Probation;
+            let may_leave =
+                |id: &RegionId| must_leave || entry.lacks_data_of(*id) || cx.leader.may_fail_over(*id, now);
+            let unserved: BTreeSet<RegionId> = entry.unserved_regions().filter(may_leave).collect();
             let remaining = unserved.iter().filter(|id| after.is_none_or(|after| **id > after));
             remaining.filter(|id| is_free(id)).take(limit).filter_map(snapshot).collect()
         };

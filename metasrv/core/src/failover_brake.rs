@@ -188,9 +188,15 @@ impl FailoverBrake {
         FailoverBrake { limits, engaged: None, stalled: None, operator_override: None }
     }
 
+    /// Returns whether these counts engage the brake.
+    #[doc(hidden)]
+    pub fn is_engaged_by(&self, health: FleetHealth) -> bool {
+        health.silent > health.allowed(self.limits.stop_percent)
+    }
+
     /// Updates the brake with the latest node counts. Call this on every tick of the control loop.
     pub fn observe(&mut self, health: FleetHealth, now: BootTime) {
-        if health.silent > health.allowed(self.limits.stop_percent) {
+        if self.is_engaged_by(health) {
             let since = self.engaged.map_or(now, |engaged| engaged.since);
             self.engaged = Some(Engaged { since, health, calm_since: None });
             return;

@@ -150,6 +150,26 @@ rules! {
     #[doc(hidden)]
     #[non_exhaustive]
     enum Safeguard;
+    /// Rules whose removal the simulator detects.
+    SIMULATION {
+        CrashesQuarantine = "a region is held back after two processes have died while they opened it",
+        UnreachedPortCounts = "a port that has never worked counts against its datanode if the leader reaches other ports",
+    }
+    /// Rules whose removal ordinary tests detect.
+    TESTS {
+        SuspectsOpenApart = "regions that were being opened at the same crashes are retried in separate batches",
+        OtherDeathsExcuse = "the back-off of a quarantined region starts again if processes also die without it",
+        LastDatanodeIsSpared = "a quarantined region is not retried automatically on the last datanode of its storage",
+        QuarantineIsStored = "a new leader continues the quarantine of a region that kills processes",
+        CopiesWaitForWriter = "after a crash, no new follower loads a region until its writer has survived it",
+        CopiesQuarantine = "a follower is held back after two processes have died while they loaded it",
+        FailuresQuarantine = "a region that fails on two datanodes stops moving, and counts against neither",
+        ReachedPortsAreStored = "a new leader knows that an earlier one has reached the ports",
+        RequestsShowFirewall = "failed probes of all ports do not count while clients' requests succeed",
+        FailedRequestsImpair = "a datanode is impaired if no read or no write succeeds in most of its regions",
+        RecentLossesCount = "the brake counts a lost datanode for a whole lease, even if its regions have moved",
+        TargetIsHeard = "no region fails over to a datanode whose stream has ended or whose heartbeat is overdue",
+    }
     /// Rules that the interruption test checks on a real storage.
     INTERRUPTIONS {
         OpenChecksServed = "the reference storage refuses to open or copy a region that lacks its last served state",
@@ -197,16 +217,16 @@ pub const fn drift_percent(percent: u32) -> u32 {
 }
 
 #[cfg(feature = "mutations")]
-pub use removed::{carried, drift_percent, exercised, holds, remove, set_drift_percent};
+pub use removed::{carried, drift_percent, exercised, holds, remove, remove_safeguard, set_drift_percent};
 
 /// Disables rules for the whole process: the one passed to [`remove`], or else those in the comma-separated
 /// `METASRV_WITHOUT` environment variable.
 #[cfg(feature = "mutations")]
 mod removed {
-    use std::sync::LazyLock;
     use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+    use std::sync::{LazyLock, OnceLock};
 
-    use super::Rule;
+    use super::{Rule, Safeguard};
 
     /// Marker for "no rule is disabled". No rule has this discriminant.
     const NONE: u32 = u32::MAX;
@@ -216,6 +236,7 @@ mod removed {
 
     static NAMED: LazyLock<String> = LazyLock::new(|| std::env::var("METASRV_WITHOUT").unwrap_or_default());
     static REMOVED: AtomicU32 = AtomicU32::new(UNKNOWN);
+    static REMOVED_SAFEGUARD: OnceLock<Safeguard> = OnceLock::new();
     static DRIFT_PERCENT: AtomicU32 = AtomicU32::new(0);
     static EXERCISED: [AtomicBool; Rule::ALL.len()] = [const { AtomicBool::new(false) }; Rule::ALL.len()];
 
@@ -225,6 +246,12 @@ mod removed {
         for exercised in &EXERCISED {
             exercised.store(false, Ordering::SeqCst);
         }
+    }
+
+    /// Disables one safeguard for the rest of the process. Only the first call has an effect.
+    #[doc(hidden)]
+    pub fn remove_safeguard(safeguard: Safeguard) {
+        REMOVED_SAFEGUARD.get_or_init(|| safeguard);
     }
 
     /// Returns the rules that rejected a condition or changed a value since the last call of [`remove`].
@@ -265,7 +292,7 @@ mod removed {
     }
 
     pub(super) fn is_named(rule: &str) -> bool {
-        NAMED.split(',').any(|name| name == rule)
+        NAMED.split(',').chain(REMOVED_SAFEGUARD.get().map(|it| it.name())).any(|name| name == rule)
     }
 
     fn is_removed(rule: Rule) -> bool {

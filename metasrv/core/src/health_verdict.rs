@@ -6,7 +6,7 @@
 //!   cannot open the region. This also covers a region that is still being opened after a failover, or has
 //!   been opening or moving for [`OPEN_TIMEOUT`].
 //! - A region may have no writer ([`Writer::InDoubt`]). Its datanode is silent but may still be writing, or is
-//!   [impaired](crate::impairment), or the region's writes are stuck.
+//!   [impaired](crate::impairment), or the region's writes are stuck, or its requests fail.
 //! - A replica reports a condition of severity "bad", even if every region has a writer
 //!   ([`Verdict::with_conditions`]).
 //!
@@ -14,8 +14,8 @@
 //! Otherwise the cluster is **settling** while any region is opening, moving or not yet confirmed by a new
 //! leader, and **healthy** once every writer is confirmed.
 //!
-//! Without a leader, the server derives the verdict itself: unhealthy once all leases have expired, unless
-//! fencing keeps the datanodes writing.
+//! Without a leader, the server derives the verdict itself: unhealthy once all leases have expired, or after
+//! ten seconds in fencing mode.
 //!
 //! The verdict is for reporting only. Failover and lease decisions do not depend on it.
 
@@ -57,7 +57,8 @@ pub enum Writer {
     Confirmed,
     /// The datanode has not connected to the new leader yet. A lease from an earlier term may still be valid.
     Unconfirmed,
-    /// The datanode is silent but may still be writing, or it is impaired, or the region's writes are stuck.
+    /// The datanode is silent but may still be writing, or it is impaired, or the region's writes are stuck or its
+    /// requests fail.
     InDoubt,
     /// The datanode is opening the region, and has no lease for it yet.
     Opening,
@@ -253,6 +254,10 @@ cause_codes! {
     TooManySilent = "too_many_silent";
     /// No other datanode can take the regions.
     NoTarget = "no_target";
+    /// Clients' requests to a region keep failing or timing out.
+    RequestsFail = "requests_fail";
+    /// A region is held back, because it kills the processes that open it, or fails on several datanodes.
+    Quarantined = "quarantined";
 }
 
 // Names in released versions.

@@ -1,7 +1,8 @@
 //! Gray failures: datanodes that send heartbeats, but cannot write or cannot be reached.
 //!
-//! [`Vitals`] holds the evidence about one datanode. Five failed storage checks in a row make it *impaired*, as
-//! do five failed probes of a port that has worked. [`Guards`] decides whether its regions may leave, and
+//! [`Vitals`] holds the evidence about one datanode, and [`Vitals::can_serve`] judges it for placement, readiness
+//! and the verdict. Five failed storage checks in a row make a datanode *impaired*, as do five failed probes of
+//! its port, or failing requests in most of its regions. [`Guards`] decides whether its regions may leave, and
 //! [`crate::failover::plan_evacuation`] plans their failovers.
 //!
 //! Stuck writes are only reported. If a storage is down for all, an idle datanode has none, and would attract
@@ -13,7 +14,7 @@ use std::time::Duration;
 
 pub use guards::{Decision, Guards, Hold, Member, Outage};
 
-use crate::guard::{Rule, holds};
+use crate::guard::{Rule, Safeguard, holds};
 use crate::placement::Exclusion;
 use crate::time::BootTime;
 
@@ -27,7 +28,55 @@ pub const PROBATION: Duration = Duration::from_secs(60);
 /// Covers the delay of the heartbeats that carry both times.
 const FRESHNESS_MARGIN: Duration = Duration::from_secs(1);
 
-/// Whether a datanode may receive regions, judged by its storage checks and its port.
+/// Time for which a successful request shows that clients reach a port, although the leader does not.
+const SUCCESS_LIFETIME: Duration = Duration::from_secs(10);
+
+/// Whether a datanode's process can serve clients.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Service {
+    /// All evidence that the leader can get is positive.
+    Works,
+    /// The latest storage check has not passed.
+    StorageUnproven,
+    /// The latest probe has not reached the port.
+    PortUnproven,
+    /// The evidence against the datanode is decisive.
+    Fails(Fault),
+}
+
+/// What the leader knows about the ports of a whole cluster. It decides what a failed probe means, because a
+/// firewall may block the leader alone.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub struct PortSurvey {
+    /// Whether the latest probe of some live datanode has passed.
+    pub reaches_a_port: bool,
+    /// Whether this or an earlier leader has reached some port.
+    pub has_reached_a_port: bool,
+    /// Whether clients' requests succeed on a datanode whose probes fail.
+    pub sees_requests: bool,
+}
+
+impl PortSurvey {
+    /// Adds one datanode. `is_live` means that it sends heartbeats.
+    pub fn add(&mut self, vitals: &Vitals, is_live: bool, now: BootTime) {
+        let Run { failed, count, since, .. } = vitals.probes;
+        // A heartbeat can report a success from just before the port failed.
+        let is_current =
+            |at: BootTime| at >= since + FRESHNESS_MARGIN * 2 && now.since(at) < SUCCESS_LIFETIME;
+        self.reaches_a_port |= is_live && count > 0 && !failed;
+        self.has_reached_a_port |= vitals.port_was_reached;
+        self.sees_requests |= is_live && failed && vitals.succeeded_at.is_some_and(is_current);
+    }
+
+    /// Returns whether the evidence shows a firewall that blocks the leader alone.
+    pub fn shows_firewall(&self) -> bool {
+        !self.reaches_a_port && self.sees_requests && Safeguard::RequestsShowFirewall.is_enabled()
+    }
+}
+
+/// Whether a datanode may receive regions, judged by its storage checks, its port and its requests.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 #[non_exhaustive]
 pub enum Fitness {
@@ -36,8 +85,10 @@ pub enum Fitness {
     Sound,
     /// The datanode was impaired, and has not passed its checks for [`PROBATION`] yet.
     Probation,
-    /// The datanode is impaired, because the leader cannot connect to its port any more.
+    /// The datanode is impaired, because the leader cannot connect to its port.
     Unreachable,
+    /// The datanode is impaired, because clients' requests fail although its storage checks pass.
+    FailsRequests,
     /// The datanode is impaired, because its storage checks fail.
     Impaired,
 }
@@ -48,7 +99,7 @@ impl Fitness {
         match self {
             Fitness::Sound => "sound",
             Fitness::Probation => "probation",
-            Fitness::Unreachable | Fitness::Impaired => "impaired",
+            Fitness::Unreachable | Fitness::FailsRequests | Fitness::Impaired => "impaired",
         }
     }
 
@@ -57,7 +108,7 @@ impl Fitness {
         match self {
             Fitness::Sound => None,
             Fitness::Probation => Some(Exclusion::Probation),
-            Fitness::Unreachable | Fitness::Impaired => Some(Exclusion::Impaired),
+            Fitness::Unreachable | Fitness::FailsRequests | Fitness::Impaired => Some(Exclusion::Impaired),
         }
     }
 }
@@ -93,15 +144,17 @@ impl Run {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Fault {
-    /// Whether the port is dead. Otherwise the storage checks fail.
+    /// Whether the port is dead.
     pub is_port: bool,
+    /// Whether clients' requests fail. Without either flag, the storage checks fail.
+    pub is_requests: bool,
     /// When the first failed check or probe began.
     pub since: BootTime,
     /// When the latest failed check or probe began.
     pub latest: BootTime,
 }
 
-/// The storage checks and port probes of one datanode.
+/// The storage checks, port probes and requests of one datanode.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 #[non_exhaustive]
 pub struct Vitals {
@@ -110,12 +163,22 @@ pub struct Vitals {
     /// Whether one of the last five checks failed.
     has_failed_check: bool,
     probes: Run,
+    /// When the probe before the latest one began.
+    previous_probe_at: BootTime,
     /// Whether this leader has connected to the port of the current process.
     port_has_worked: bool,
+    /// Whether any leader has connected to the port of any process of this datanode.
+    port_was_reached: bool,
+    /// Whether failed probes count against the datanode.
+    port_counts: bool,
+    /// The failing requests, if they fail in most regions.
+    requests: Option<Run>,
+    /// When a heartbeat last reported a successful request.
+    succeeded_at: Option<BootTime>,
     /// When the datanode became impaired. Cleared at the end of its probation.
     impaired_at: Option<BootTime>,
-    /// When the last failed probe of a port that has worked began.
-    port_failed_at: BootTime,
+    /// The latest time at which a probe or the requests counted against the datanode.
+    failed_at: BootTime,
 }
 
 impl Vitals {
@@ -124,9 +187,14 @@ impl Vitals {
         checks: None,
         has_failed_check: false,
         probes: Run::NONE,
+        previous_probe_at: BootTime::ZERO,
         port_has_worked: false,
+        port_was_reached: false,
+        port_counts: false,
+        requests: None,
+        succeeded_at: None,
         impaired_at: None,
-        port_failed_at: BootTime::ZERO,
+        failed_at: BootTime::ZERO,
     };
 
     /// Records the storage checks in a heartbeat.
@@ -140,21 +208,60 @@ impl Vitals {
     /// Records the result of a port probe that began at `at`.
     pub fn record_probe(&mut self, failed: bool, at: BootTime) {
         let continues = self.probes.count > 0 && self.probes.failed == failed;
+        self.previous_probe_at = self.probes.latest;
         self.probes = match continues {
             true => Run { count: self.probes.count.saturating_add(1), latest: at, ..self.probes },
             false => Run::new(failed, 1, at, at),
         };
-        self.port_has_worked |= !failed;
-        if failed && self.port_has_worked {
-            self.port_failed_at = at;
+        if !failed {
+            (self.port_has_worked, self.port_was_reached, self.port_counts) = (true, true, true);
         }
         self.update_probation(at);
     }
 
+    /// Decides whether the failed probes count against the datanode. `is_rejected` means that the latest probe got a
+    /// connection, but no valid certificate, which no firewall explains.
+    ///
+    /// A datanode without storage checks need not listen at all, so only its own history counts against it.
+    pub fn judge_port(&mut self, survey: PortSurvey, is_rejected: bool, now: BootTime) {
+        let is_expected = match Safeguard::UnreachedPortCounts.is_enabled() {
+            true => self.port_was_reached || (survey.has_reached_a_port && self.checks.is_some()),
+            false => self.port_has_worked,
+        };
+        self.port_counts = is_rejected || (is_expected && !survey.shows_firewall());
+        self.update_probation(now);
+    }
+
+    /// Records the requests in a heartbeat. `failing` is the number of regions in which all reads or all writes have
+    /// failed since `since`, out of the datanode's `regions`.
+    pub fn record_requests(
+        &mut self,
+        has_success: bool,
+        (failing, regions): (usize, usize),
+        since: BootTime,
+        now: BootTime,
+    ) {
+        // One region's failures may be its own.
+        let is_fault = failing > 1 && failing > regions / 2 && Safeguard::FailedRequestsImpair.is_enabled();
+        self.requests = is_fault.then(|| Run::new(true, 1, since, now));
+        self.succeeded_at = has_success.then_some(now).or(self.succeeded_at);
+        self.update_probation(now);
+    }
+
+    /// Records that an earlier leader has reached the datanode's port.
+    pub fn inherit_port(&mut self) {
+        self.port_was_reached = Safeguard::ReachedPortsAreStored.is_enabled();
+    }
+
     /// Forgets the evidence about the previous process. A restart does not end a probation.
     pub fn record_restart(&mut self) {
-        let checks = self.checks.map(|_| Run::NONE);
-        *self = Vitals { checks, impaired_at: self.impaired_at, ..Vitals::UNKNOWN };
+        let Vitals { impaired_at, port_was_reached, .. } = *self;
+        *self = Vitals {
+            checks: self.checks.map(|_| Run::NONE),
+            impaired_at,
+            port_was_reached,
+            ..Vitals::UNKNOWN
+        };
     }
 
     /// Ends the probation if the datanode became impaired at or after `since`, and is no longer failing. An
@@ -180,12 +287,30 @@ impl Vitals {
         self.port_has_worked
     }
 
+    /// Returns whether any leader has connected to the port of any process of this datanode.
+    pub fn port_was_reached(&self) -> bool {
+        self.port_was_reached
+    }
+
+    /// Judges whether the datanode can serve clients. A new process is ready only with [`Service::Works`]. Placement
+    /// and the verdict act only on [`Service::Fails`], because one failed check or probe may be chance.
+    pub fn can_serve(&self) -> Service {
+        let fails = |Run { since, latest, .. }, is_port, is_requests| {
+            Service::Fails(Fault { is_port, is_requests, since, latest })
+        };
+        match (self.checks, self.requests) {
+            (Some(checks), _) if checks.failures() >= DECISIVE_RUN => fails(checks, false, false),
+            _ if self.port_failures() >= DECISIVE_RUN => fails(self.probes, true, false),
+            (_, Some(requests)) => fails(requests, false, true),
+            (Some(checks), _) if checks.failed || checks.count == 0 => Service::StorageUnproven,
+            _ if self.probes.count == 0 || self.port_failures() > 0 => Service::PortUnproven,
+            _ => Service::Works,
+        }
+    }
+
     /// Returns the evidence that clients cannot write to the datanode, if it is decisive.
     pub fn fault(&self) -> Option<Fault> {
-        let storage = self.checks.filter(|run| run.failures() >= DECISIVE_RUN);
-        let Run { since, latest, .. } =
-            storage.or((self.port_failures() >= DECISIVE_RUN).then_some(self.probes))?;
-        Some(Fault { is_port: storage.is_none(), since, latest })
+        if let Service::Fails(fault) = self.can_serve() { Some(fault) } else { None }
     }
 
     /// Returns whether the datanode may receive regions. A datanode without storage checks always may, so that
@@ -194,6 +319,7 @@ impl Vitals {
         match self.fault() {
             _ if self.checks.is_none() => Fitness::Sound,
             Some(Fault { is_port: true, .. }) => Fitness::Unreachable,
+            Some(Fault { is_requests: true, .. }) => Fitness::FailsRequests,
             Some(_) => Fitness::Impaired,
             None if holds(Rule::ProbationHolds, self.impaired_at.is_none()) => Fitness::Sound,
             None => Fitness::Probation,
@@ -205,10 +331,10 @@ impl Vitals {
         self.has_failed_check
     }
 
-    /// Returns whether a recent storage check failed, or two probes of a port that has worked. One probe may
+    /// Returns whether a recent storage check failed, or two probes that count, or the requests. One probe may
     /// fail because the leader is busy.
     pub fn is_failing(&self) -> bool {
-        self.has_failed_check || self.port_failures() > 1
+        self.has_failed_check || self.port_failures() > 1 || self.requests.is_some()
     }
 
     /// Returns whether the datanode has shown, since `fault` began on another datanode, that it does not share
@@ -219,21 +345,22 @@ impl Vitals {
         };
         let evidence = if fault.is_port { self.probes } else { checks };
         // Ports are probed rarely. A pass after the latest failure may only show that the leader's network is back.
-        let is_concurrent = !fault.is_port || evidence.latest <= fault.latest;
-        !self.is_failing()
-            && !evidence.failed
-            && evidence.latest >= fault.since + FRESHNESS_MARGIN
-            && is_concurrent
+        let is_concurrent =
+            |at: BootTime| at >= fault.since + FRESHNESS_MARGIN && (!fault.is_port || at <= fault.latest);
+        // The earlier pass still counts until the next failure, or a withheld lease would be renewed in between.
+        let has_earlier_pass = fault.is_port && evidence.count > 1 && is_concurrent(self.previous_probe_at);
+        !self.is_failing() && !evidence.failed && (is_concurrent(evidence.latest) || has_earlier_pass)
     }
 
     fn port_failures(&self) -> u32 {
-        if self.port_has_worked { self.probes.failures() } else { 0 }
+        if self.port_counts { self.probes.failures() } else { 0 }
     }
 
     fn update_probation(&mut self, now: BootTime) {
-        let has_passed = |run: Run| {
-            !run.failed && run.count > 0 && now.since(run.since.max(self.port_failed_at)) >= PROBATION
-        };
+        let failing = self.requests.or((self.port_failures() > 0).then_some(self.probes));
+        self.failed_at = failing.map_or(self.failed_at, |run| run.latest.max(self.failed_at));
+        let has_passed =
+            |run: Run| !run.failed && run.count > 0 && now.since(run.since.max(self.failed_at)) >= PROBATION;
         if self.checks.is_some() && self.fault().is_some() {
             self.impaired_at.get_or_insert(now);
         } else if self.checks.is_none_or(has_passed) {

@@ -34,6 +34,8 @@ pub mod out_of_space;
 pub mod pacing;
 pub mod placement;
 pub mod procedure;
+#[doc(hidden)]
+pub mod quarantine;
 pub mod recovery;
 pub mod region_map;
 pub mod served;

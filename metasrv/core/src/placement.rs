@@ -21,7 +21,7 @@ mod balance;
 mod explain;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 #[doc(hidden)]
 pub use balance::{Limits, Move, rebalance};
@@ -152,7 +152,7 @@ pub enum Exclusion {
     FailsToOpen,
     /// The node's weight is 0.
     NoCapacity,
-    /// The node's storage checks fail, or its port is dead.
+    /// The node's storage checks or requests fail, or its port is dead.
     Impaired,
     /// The node was impaired a moment ago.
     Probation,
@@ -344,10 +344,29 @@ fn scores(
     scores
 }
 
-/// Makes the best of the unfit nodes eligible in each storage that has no eligible node: those on probation, or
-/// else those whose port is dead. Such a node is better than no writer, and the leader may be the one that is cut
-/// off. A node whose storage checks fail stays excluded.
+/// Makes the best of the unfit nodes eligible in each storage that has no eligible node: those on probation, then
+/// those whose port is dead or whose requests fail, and then those that fail to open other regions. Such a node is
+/// better than no writer, and the fault may not be its own. A node whose storage checks fail stays excluded.
 pub fn admit_last_resorts(candidates: &mut [Candidate]) {
+    admit_unfit(candidates);
+    if admit_failing_openers(candidates) {
+        admit_unfit(candidates);
+    }
+}
+
+/// Lifts [`Exclusion::FailsToOpen`] in each storage that has no eligible node. Returns whether that changed anything.
+#[doc(hidden)]
+pub fn admit_failing_openers(candidates: &mut [Candidate]) -> bool {
+    if candidates.iter().all(|candidate| !candidate.fails_to_open) {
+        return false;
+    }
+    let eligible = candidates.iter().filter(|it| it.exclusion(None).is_none());
+    let served: BTreeSet<String> = eligible.map(|it| it.storage.clone()).collect();
+    let lifted = candidates.iter_mut().filter(|it| !served.contains(&it.storage));
+    lifted.fold(false, |any, candidate| std::mem::take(&mut candidate.fails_to_open) | any)
+}
+
+fn admit_unfit(candidates: &mut [Candidate]) {
     let mut best: BTreeMap<String, Fitness> = BTreeMap::new();
     if candidates.iter().all(|candidate| candidate.fitness == Fitness::Sound) {
         return;
@@ -441,6 +460,16 @@ impl<'a> Placer<'a> {
         };
         placer.best = placer.ranked(|_| true);
         placer
+    }
+
+    /// Returns the candidates with the regions that were placed so far as incoming, to explain why no more fit.
+    #[doc(hidden)]
+    pub fn filled_candidates(&self) -> Vec<Candidate> {
+        let fill = |(candidate, placed): (&Candidate, &usize)| Candidate {
+            incoming: candidate.incoming.saturating_add(*placed),
+            ..candidate.clone()
+        };
+        self.candidates.iter().zip(&self.placed).map(fill).collect()
     }
 
     fn ranked(&self, counts: impl Fn(&Candidate) -> bool) -> ScoreHeap {

@@ -12,7 +12,7 @@ const LIST_IDS_COMMAND: &str = r#"metactl KIND list -o jsonl --timeout 2s 2>/dev
 /// Each kind of id, with a regular expression for the command lines that expect such an id next.
 const ID_PATTERNS: [(&str, &str); 3] = [
     ("node", " (node (show|decommission|restarting)|drain|(un)?cordon|--node|--on|(migrate|move) .*--to)$"),
-    ("region", " (region (show|migrate|drop|accept-loss)|(why|history) region|move|--region)$"),
+    ("region", " (region (show|migrate|retry|drop|accept-loss)|(why|history) region|move|--region)$"),
     ("procedure", " procedure (show|cancel)$"),
 ];
 

@@ -21,6 +21,7 @@ use crate::exit::{Exit, Failure};
 use crate::names;
 use crate::output::{
     Row, print, print_list, print_stderr, print_warnings, render_aligned, render_json, render_list,
+    stdout_closed,
 };
 use crate::session::Session;
 
@@ -64,7 +65,10 @@ pub async fn events(session: &Session, mut args: EventsArgs) -> Result<(), Failu
         return print_list(&rows(events.split_off(events.len().saturating_sub(limit))), session.format);
     }
     let left_out = events.len().saturating_sub(initial_count(&args));
-    follow(session, &args, seen, events.split_off(left_out)).await
+    tokio::select! {
+        followed = follow(session, &args, seen, events.split_off(left_out)) => followed,
+        () = stdout_closed() => Ok(()),
+    }
 }
 
 /// Returns a warning for each kind and actor in the filters that matches none of `events`. A kind that this

@@ -161,6 +161,7 @@ async fn use_playground(global: &mut GlobalArgs) {
 /// Starts a session and runs a command against the replicas.
 async fn run_with_session(command: Command, global: &GlobalArgs) -> Result<(), Failure> {
     let session = Session::start(global)?;
+    session.resolve_replicas().await;
     if !matches!(command, Command::Wait { .. }) {
         session.wait_for_replica().await;
     }
@@ -237,6 +238,7 @@ async fn run_region_command(session: &Session, command: RegionCommand) -> Result
         RegionCommand::Migrate(migrate) => region::change::migrate(session, migrate).await,
         RegionCommand::Set(set) => followers::set(session, set).await,
         RegionCommand::Unpin(unpin) => region::pin::unpin(session, unpin).await,
+        RegionCommand::Retry(retry) => region::retry::run(session, retry).await,
         RegionCommand::Drop(drop) => region::change::drop(session, drop).await,
         RegionCommand::AcceptLoss(accept) => region::loss::accept(session, accept).await,
     }

@@ -10,6 +10,8 @@ pub use metasrv_report::table::{
 use metasrv_report::terminal;
 use metasrv_report::text::{cell, escape_except, is_invisible};
 use serde::Serialize;
+use tokio::io::Interest;
+use tokio::net::unix::pipe;
 
 use crate::exit::{Exit, Failure};
 
@@ -94,6 +96,18 @@ pub fn print_or_closed(text: &str) -> Result<bool, Failure> {
         Err(error) => Err(Failure::new(Exit::Failed, format!("cannot write to stdout: {error}"))),
         Ok(()) => Ok(true),
     }
+}
+
+/// Waits until the reader of stdout has closed its pipe. Never returns if stdout is a file or a terminal.
+pub async fn stdout_closed() {
+    // The checked constructor would make stdout non-blocking.
+    let stdout = std::os::fd::AsFd::as_fd(&std::io::stdout()).try_clone_to_owned();
+    if let Ok(stdout) = stdout.and_then(pipe::Sender::from_owned_fd_unchecked)
+        && stdout.ready(Interest::ERROR).await.is_ok()
+    {
+        return;
+    }
+    std::future::pending().await
 }
 
 /// Prints a message on stderr, with control and invisible characters escaped. Unlike `eprintln!`, does not

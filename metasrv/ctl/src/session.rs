@@ -13,7 +13,7 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use futures_util::future::select_all;
+use futures_util::future::{select_all, select_ok};
 use metasrv_client::{
     AdminClient, BackOff, ClientError, KeyspacesClient, MetaClient, MetaClientConfig, OperationsClient,
     TraceSource,
@@ -98,6 +98,14 @@ impl Session {
         let client = MetaClient::try_new(config).map_err(ClientError::from)?;
         let deadline = Instant::now() + limit;
         Ok(Session { client, format: global.output, timeout_flag: global.timeout, limit, deadline })
+    }
+
+    /// Waits for the lookup of one replica's name, which may take longer than a connection is allowed to. The
+    /// lookups of the others start too. A failed lookup is left to the command to report.
+    pub async fn resolve_replicas(&self) {
+        let lookups =
+            self.client.peers().iter().map(|addr| Box::pin(metasrv_tls::resolve::address(dialed(addr))));
+        let _ = timeout(self.limit / 2, select_ok(lookups)).await;
     }
 
     /// With `--timeout`, waits until a replica accepts a connection, because a new pod's network may need a

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::cli::WatchArg;
 use crate::exit::{Exit, Failure};
-use crate::output::print;
+use crate::output::{print, stdout_closed};
 use crate::session::Session;
 
 /// Interval between refreshes, fast enough for a human reader.
@@ -56,7 +56,9 @@ pub async fn show<S: Into<Screen>>(
             Err(failure) if is_transient(failure.exit) => state.report_failure(Some(failure)),
             Err(failure) => return Err(failure),
         }
-        tokio::time::sleep(REFRESH_INTERVAL).await;
+        if tokio::time::timeout(REFRESH_INTERVAL, stdout_closed()).await.is_ok() {
+            return Ok(());
+        }
     }
 }
 

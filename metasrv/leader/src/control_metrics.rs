@@ -22,6 +22,8 @@ pub struct NodeGauges {
     pub suspect: usize,
     /// Number of lost datanodes that still have regions.
     pub lost: usize,
+    /// Number of datanodes that are lost or have exited, and are not cordoned.
+    pub missing: usize,
     /// Number of regions on datanodes that are lost or whose process has exited.
     pub waiting: usize,
     /// Number of `waiting` regions that their datanode may still write to without a lease.
@@ -101,10 +103,11 @@ impl Leader {
 
     /// Sets the gauges of datanode health and of regions that wait for failover.
     pub fn set_node_gauges(&self, nodes: NodeGauges) {
-        let NodeGauges { alive, suspect, lost, waiting, past_lease } = nodes;
+        let NodeGauges { alive, suspect, lost, missing, waiting, past_lease } = nodes;
         for (health, count) in [("alive", alive), ("suspect", suspect), ("lost", lost)] {
             self.metrics.nodes.with_label_values(&[health]).set(gauge(count));
         }
+        self.metrics.nodes_missing.set(gauge(missing));
         self.metrics.regions_waiting.set(gauge(waiting));
         self.metrics.regions_past_lease.set(gauge(past_lease));
     }

@@ -174,6 +174,7 @@ impl Leader {
                 }
                 AdmissionStatus::Admissible if entry.recording => return ProcessStatus::Waiting,
                 AdmissionStatus::Admissible => {
+                    self.record_death((node, &mut entry), now);
                     let (done, recorded) = oneshot::channel();
                     let (addr, lock, storage) = (addr.to_owned(), lock.cloned(), handshake.storage.into());
                     let (instance, location) = (handshake.instance.to_owned(), handshake.location.to_owned());

@@ -33,7 +33,6 @@ use metasrv_store::store::fenced::{CommitError, Write};
 
 use super::keyspace_table::{KeyspaceRecords, KnownKeyspace};
 use super::leader::Leader;
-use super::node::MAX_DELETIONS_PER_TXN;
 use super::node_state::Node;
 use super::regions::{CreateError, NewRegions, RelocateError};
 use super::route_edits::RouteEdit;
@@ -419,9 +418,11 @@ impl Leader {
                 self.keyspaces.refresh_cache(known);
                 return Ok(dropped);
             }
-            for chunk in regions.chunks(MAX_DELETIONS_PER_TXN) {
+            for chunk in regions.chunks(self.writer.batch_size()) {
                 match self.drop_regions(chunk, &format!("keyspace {name} was dropped")).await {
                     Ok(()) => dropped = dropped.saturating_add(chunk.len()),
+                    // The store refused the size, so start another pass with smaller batches.
+                    Err(_) if chunk.len() > self.writer.batch_size() => break,
                     Err(RelocateError::Commit(error)) if !matches!(error, CommitError::Conflict { .. }) => {
                         return Err(error.into());
                     }

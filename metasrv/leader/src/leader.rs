@@ -19,6 +19,7 @@ use super::leadership::Leadership;
 use super::loop_channel::LoopHandle;
 use super::node_table::NodeTable;
 use super::placement_table::PlacementTable;
+use super::quarantine::Quarantine;
 use super::recovery_status::Recovery;
 use super::skipped_record::UnreadableRecord;
 use super::term_writer::TermWriter;
@@ -38,6 +39,8 @@ pub struct Leader {
     pub(crate) unreadable_records: Vec<UnreadableRecord>,
     pub(crate) keyspaces: Keyspaces,
     pub(crate) placements: PlacementTable,
+    /// Lock this after a node's entry, never before.
+    pub(crate) quarantine: Mutex<Quarantine>,
     pub(crate) recovery: Recovery,
     pub(crate) control: LoopHandle,
 }

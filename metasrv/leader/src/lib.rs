@@ -26,6 +26,7 @@ mod node_table;
 mod old_leases;
 mod placement_table;
 mod placements;
+mod quarantine;
 mod ranges;
 mod recovery;
 mod recovery_status;
@@ -64,11 +65,12 @@ pub use loop_channel::{
     call,
 };
 pub use names::node_arguments;
-pub use node::{MAX_DELETIONS_PER_TXN, last_grant};
+pub use node::last_grant;
 pub use node_state::{Node, ProbeState};
 pub use node_table::NodeTable;
 pub use placement_table::{Placement, PlacementTable};
 pub use placements::{FollowerSelection, PlacementChange};
+pub use quarantine::Quarantined;
 pub use ranges::{RangeRegion, SplitOrigin};
 pub use recovery_status::RecoveryStatus;
 pub use regions::{CreateError, NewRegions, RelocateError, no_candidate_reason};
@@ -81,6 +83,7 @@ pub use takeover::{
 };
 pub use term::{TakeoverSnapshot, term_numbers};
 pub use term_writer::{HistoryEntrySize, TermWriter};
+pub use write_health::TroubledRegions;
 
 #[cfg(test)]
 mod tests;

@@ -25,7 +25,7 @@ use metasrv_store::schema::event;
 use metasrv_store::schema::record::Versioned;
 use metasrv_store::schema::region::Region;
 use metasrv_store::store::fenced::{CommitError, Write};
-use metasrv_store::store::{Change, MAX_CHANGES, StoreError};
+use metasrv_store::store::{Change, StoreError};
 
 use super::heartbeat::update_watched;
 use super::leader::Leader;
@@ -187,12 +187,8 @@ fn clamp_to_unsigned(figure: i64) -> u64 {
 /// each cause at most one conflict.
 const MAX_DECOMMISSION_ATTEMPTS: u32 = 3;
 
-/// Maximum number of nodes or regions deleted in one transaction. One change is reserved for the history
-/// entry.
-pub const MAX_DELETIONS_PER_TXN: usize = MAX_CHANGES - 1;
-
 impl Leader {
-    /// Atomically deletes the routes of up to [`MAX_DELETIONS_PER_TXN`] regions. `why` is recorded in the
+    /// Atomically deletes the routes of up to one batch of regions. `why` is recorded in the
     /// history.
     ///
     /// The next heartbeat response instructs each node to close its dropped regions. With fencing, the
@@ -366,7 +362,7 @@ impl Leader {
         }
     }
 
-    /// Removes up to [`MAX_DELETIONS_PER_TXN`] datanodes that have no regions and have been lost for a long
+    /// Removes up to one batch of datanodes that have no regions and have been lost for a long
     /// time. A removed datanode that returns is treated as a new node.
     ///
     /// # Errors

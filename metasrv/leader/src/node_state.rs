@@ -149,7 +149,7 @@ pub struct Node {
     pub past_lease: PastLeaseTracker,
     /// Names of the keyspaces that the node serves. Empty means all keyspaces.
     pub keyspaces: Sparse<Vec<String>>,
-    /// The node's storage checks, stuck writes and port probes.
+    /// The node's storage checks, requests and port probes.
     pub write_health: Sparse<NodeHealth>,
     /// The node's starts and losses, and the regions that left it.
     pub balance_history: Sparse<BalanceHistory>,
@@ -285,6 +285,8 @@ impl Node {
             max_regions: self.max_regions,
             port_has_tls: self.port_has_tls,
             served: self.saved_states(),
+            port_was_reached: self.write_health.vitals.port_was_reached(),
+            quarantined: self.saved_quarantined(),
         }
     }
 
@@ -328,6 +330,24 @@ pub struct RegionFailure {
     pub count: u32,
     /// The process that gave the region up and stopped writing to it, if any.
     pub given_up_by: Option<Incarnation>,
+    /// Whose fault the failure is.
+    pub blame: Blame,
+}
+
+/// The likely origin of a region's failure.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Blame {
+    /// The region has failed only here.
+    Node,
+    /// The region has failed on another datanode too.
+    Region,
+    /// The leader withholds the instruction to open the region, because processes have died with it.
+    Crashes {
+        /// Number of those processes.
+        strikes: u32,
+        /// The step of the back-off. 0 if the region only waits for its batch.
+        level: u32,
+    },
 }
 
 /// The storage instances (boot id and device) of one node's processes.

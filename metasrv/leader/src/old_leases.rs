@@ -17,7 +17,7 @@ use metasrv_core::time::BootTime;
 use metasrv_proto::admin::TermRecord;
 use metasrv_store::schema::terms;
 use metasrv_store::store::fenced::{CommitError, Write};
-use metasrv_store::store::{Change, ListPosition, MAX_CHANGES, StoreError, for_each_record};
+use metasrv_store::store::{Change, ListPosition, StoreError, for_each_record};
 
 use super::leader::Leader;
 use super::term_writer::{OwnTermRecord, TermWriter};
@@ -41,7 +41,7 @@ impl TermWriter {
             let mut older = found.map_err(CommitError::Refused)?;
             older.retain(|record| record.key < own);
             let Some(highest) = older.last().map(|record| record.key.clone()) else { return Ok(()) };
-            for some in older.chunks(MAX_CHANGES) {
+            for some in older.chunks(self.fenced.max_changes()) {
                 let writes = some.iter().map(|record| Write {
                     change: Change::Delete { key: record.key.clone() },
                     expected_mod_revision: record.mod_revision,

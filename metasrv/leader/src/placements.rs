@@ -7,15 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use metasrv_core::id::{ClusterId, NodeKey, RegionId};
 use metasrv_proto::admin::{PlacementRecord, StoredEvent};
 use metasrv_store::schema::{event, record};
+use metasrv_store::store::Change;
 use metasrv_store::store::fenced::{CommitError, Write};
-use metasrv_store::store::{Change, MAX_CHANGES};
 
 use super::leader::Leader;
 use super::loop_channel::ControlError;
 use super::placement_table::{Placement, PlacementTable};
-
-/// Maximum number of placements in one transaction. One change is reserved for the history entry.
-const MAX_PLACEMENTS_PER_TXN: usize = MAX_CHANGES - 1;
 
 /// Number of characters of an operator's reason that each region's event repeats.
 const MAX_REASON_CHARS: usize = 128;
@@ -49,7 +46,7 @@ impl Leader {
     /// # Errors
     /// [`CommitError`] if a transaction fails. Earlier transactions stay.
     pub async fn change_placements(&self, changes: &[PlacementChange]) -> Result<(), CommitError> {
-        for chunk in changes.chunks(MAX_PLACEMENTS_PER_TXN) {
+        for chunk in changes.chunks(self.writer.batch_size()) {
             let _serial = self.placements.writing.lock().await;
             let is_current = |change: &&PlacementChange| {
                 self.placements.get(change.region).map_or(0, |known| known.revision)
@@ -75,7 +72,7 @@ impl Leader {
             self.select_plain_regions(selection, followers)?.into_iter().collect();
         let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
         let mut changed = 0;
-        for chunk in regions.chunks(MAX_PLACEMENTS_PER_TXN) {
+        for chunk in regions.chunks(self.writer.batch_size()) {
             changed += match self.commit_followers(chunk, followers, &reason).await {
                 // Another writer changed a record. The table has its revision now.
                 Err(CommitError::Conflict { .. }) => self.commit_followers(chunk, followers, &reason).await?,

@@ -98,13 +98,17 @@ impl Leader {
             self.with_pin(Arc::new(RouteAttributes::new(wanted.reason, wanted.group)), wanted.on.is_some());
         let mut created: BTreeMap<NodeKey, Vec<Reported>> = BTreeMap::new();
         let mut done = 0_usize;
-        // Two changes per transaction are reserved for the id counter and the history entry.
-        for chunk in nodes.chunks(MAX_CHANGES - 2) {
+        // One change per transaction is reserved for the id counter.
+        let batch_size = || self.writer.batch_size() - 1;
+        while let Some(chunk) = nodes.get(done..).and_then(|rest| rest.chunks(batch_size()).next()) {
             let ranges = wanted.ranges.get(done..).unwrap_or_default();
             let mut committed = self.commit_regions(&mut sequence, chunk, &about, ranges).await;
             // An external write caused the conflict. The id counter has been refreshed, so retry once.
             if let Err(CommitError::Conflict { .. }) = committed {
                 committed = self.commit_regions(&mut sequence, chunk, &about, ranges).await;
+            }
+            if matches!(committed, Err(CommitError::Refused(_))) && chunk.len() > batch_size() {
+                continue;
             }
             let committed = committed.map_err(|error| CreateError::Store { created: done, count, error })?;
             done = done.saturating_add(committed.len());
@@ -194,6 +198,9 @@ impl Leader {
             return;
         }
         let targets = self.opening_targets(node, regions);
+        if targets.is_empty() {
+            return;
+        }
         let payload =
             mailbox_message::Payload::Instruction(wire::open_regions(self.leadership.term, targets));
         let message = mailbox.new_message(node, OPEN_REGIONS, payload);

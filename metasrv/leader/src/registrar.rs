@@ -22,8 +22,8 @@ use metasrv_core::id::{Epoch, Incarnation, NodeKey, RegionId};
 use metasrv_proto::admin::{DirectoryLock, NodeRecord, RouteRecord, StoredEvent};
 use metasrv_store::schema::region::{Region, served_to_proto};
 use metasrv_store::schema::{event, record};
+use metasrv_store::store::Change;
 use metasrv_store::store::fenced::{CommitError, Write};
-use metasrv_store::store::{Change, MAX_CHANGES};
 use tokio::sync::{mpsc, oneshot};
 
 use super::fencing::PastLeaseTracker;
@@ -47,7 +47,7 @@ pub async fn run(leader: Arc<Leader>, mut requests: mpsc::Receiver<RegistrarRequ
         tokio::select! {
             biased;
             () = leader.ended() => return,
-            received = requests.recv_many(&mut batch, MAX_CHANGES) => if received == 0 { return },
+            received = requests.recv_many(&mut batch, leader.writer.fenced.max_changes()) => if received == 0 { return },
         }
         let nodes: Vec<NodeKey> = batch.iter().filter_map(RegistrarRequest::node).collect();
         let _serial = leader.writer.metadata.lock().await;
@@ -187,8 +187,7 @@ impl Leader {
         storage: Option<&str>,
         why: &str,
     ) -> Result<(), CommitError> {
-        // One change per transaction is reserved for the history entry.
-        for chunk in raises.chunks(MAX_CHANGES - 1) {
+        for chunk in raises.chunks(self.writer.batch_size()) {
             let mut writes = Vec::with_capacity(chunk.len().saturating_add(1));
             let mut events = Vec::with_capacity(chunk.len());
             let mut changed = Vec::with_capacity(chunk.len());

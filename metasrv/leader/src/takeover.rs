@@ -315,10 +315,12 @@ impl PreparedTerm {
             unreadable_records: std::mem::take(&mut agenda.unreadable_records),
             keyspaces: Keyspaces::inherited(std::mem::take(&mut agenda.keyspaces)),
             placements: std::mem::take(&mut agenda.placements),
+            quarantine: Mutex::default(),
             recovery: Recovery::default(),
             control,
         });
         leader.finish_decommissions(&agenda.node_settings);
+        leader.inherit_quarantine();
         leader.metrics.heartbeat_interval.set(leader.nodes().heartbeat_interval().as_secs_f64());
         let regions: usize = leader.nodes.iter().map(|node| node.regions.len()).sum();
         leader.metrics.regions.set(i64::try_from(regions).unwrap_or(i64::MAX));
@@ -543,6 +545,10 @@ pub fn build_state(keys: &Keys, state: MirroredState) -> Result<LoadedState, Tak
         node.keyspaces.assign(&held.value.keyspaces);
         node.port_has_tls = held.value.port_has_tls;
         node.load_states(&held.value.served);
+        node.load_quarantined(&held.value.quarantined);
+        if held.value.port_was_reached || held.value.port_answers {
+            node.write_health.vitals.inherit_port();
+        }
         // The lease record is written asynchronously, and may describe the port of an earlier process.
         let is_current = node.holder.current().is_some_and(|process| process.epoch == held.value.node_epoch);
         node.port =

@@ -16,7 +16,7 @@ use metasrv_store::schema::keys::Keys;
 use metasrv_store::schema::record;
 use metasrv_store::store::fenced::{CommitError, FencedStore, Write};
 use metasrv_store::store::write_behind::WriteBehind;
-use metasrv_store::store::{Change, MAX_CHANGES, Record, StoreError, for_each_record};
+use metasrv_store::store::{Change, Record, StoreError, for_each_record};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 
@@ -108,6 +108,11 @@ impl TermWriter {
     /// Returns the key layout of the metadata store.
     pub fn keys(&self) -> &Keys {
         &self.keys
+    }
+
+    /// Returns the number of records that one transaction may change beside its history entry.
+    pub fn batch_size(&self) -> usize {
+        self.fenced.max_changes() - 1
     }
 
     /// Allocates an id that is unique across terms. The term forms the upper half, so ids increase over time.
@@ -208,7 +213,7 @@ impl TermWriter {
     /// # Errors
     /// [`CommitError`] if a transaction fails. Earlier batches stay deleted.
     pub async fn delete_entries(&self, entries: &[HistoryEntrySize]) -> Result<(), CommitError> {
-        for chunk in entries.chunks(MAX_CHANGES) {
+        for chunk in entries.chunks(self.fenced.max_changes()) {
             let writes = chunk.iter().map(|entry| Write {
                 change: Change::Delete { key: entry.key.clone() },
                 expected_mod_revision: entry.revision,

@@ -12,6 +12,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use metasrv_base::conditions::Kind;
 use metasrv_base::format::{format_count, format_list};
@@ -25,13 +26,16 @@ use metasrv_store::schema::event;
 use metasrv_store::schema::region::{Region, RouteAttributes, SharedAttributes, served_to_proto};
 
 use super::leader::Leader;
-use super::node_state::{Node, RegionFailure};
+use super::node_state::{Blame, Node, RegionFailure};
 
 /// Maximum number of region failures tracked per node. Further failures would only repeat the same error.
 const MAX_TRACKED_FAILURES: usize = 1_000;
 
 /// Number of failed attempts to open a region after which it moves to another node.
-const MAX_OPEN_FAILURES: u32 = 3;
+pub(super) const MAX_OPEN_FAILURES: u32 = 3;
+
+/// Failures within this time count once. Instructions that have waited for one attempt all get its error.
+const SAME_ATTEMPT: Duration = Duration::from_millis(50);
 
 /// Number of regions that must fail to open before a node gets no more regions. A single failure may be the
 /// region's own fault, and must not exclude one node after another.
@@ -97,7 +101,9 @@ impl Node {
 
     /// Returns whether enough regions fail to open on this node to suspect the node itself.
     pub fn fails_to_open(&self) -> bool {
-        let fails = |region: &&RegionId| self.failure(**region).is_some_and(|it| it.given_up_by.is_none());
+        let fails = |region: &&RegionId| {
+            self.failure(**region).is_some_and(|it| it.given_up_by.is_none() && it.blame == Blame::Node)
+        };
         self.failures.keys().filter(fails).nth(FAILING_REGIONS_THRESHOLD.saturating_sub(1)).is_some()
     }
 
@@ -245,11 +251,15 @@ impl Leader {
     }
 
     /// Returns the targets of an instruction to open these regions. Omits regions that wait for recovery
-    /// after a restore. Also omits keyspace regions whose epoch has changed, because their current range
+    /// after a restore, or are quarantined. Also omits keyspace regions whose epoch has changed, because their current range
     /// belongs to another epoch.
     pub fn opening_targets(&self, node: &NodeKey, regions: &[Reported]) -> Vec<RegionTarget> {
         let entry = self.nodes.get(node);
+        let (quarantine, now) = (self.quarantine.lock(), self.clock.now());
         let target = |wanted: &Reported| {
+            if entry.as_ref().is_some_and(|entry| quarantine.delays_open(entry, wanted.region, now)) {
+                return None;
+            }
             let known = entry.as_ref().and_then(|entry| entry.regions.get(&wanted.region));
             // The stored key range is valid only for the region's current epoch.
             let about = known.filter(|region| region.epoch == wanted.epoch).map(|region| &region.attributes);
@@ -309,13 +319,26 @@ impl Leader {
                 return;
             }
             self.writer.queue_rate_limited(event::region_open_failed(key, region, &why), now);
-            let failure = RegionFailure { why, epoch, since: now, last: now, count: 1, given_up_by: by };
+            let failure = RegionFailure {
+                why,
+                epoch,
+                since: now,
+                last: now,
+                count: 1,
+                given_up_by: by,
+                blame: Blame::Node,
+            };
             node.failures.insert(region, failure);
         } else if let Some(failure) = node.failures.get_mut(&region) {
-            failure.count = failure.count.saturating_add(1);
+            failure.count = failure.count.saturating_add(u32::from(now.since(failure.last) >= SAME_ATTEMPT));
             (failure.why, failure.last) = (why, now);
-            failure.given_up_by = failure.given_up_by.or(by);
+            // Each heartbeat repeats the regions that were given up.
+            if failure.given_up_by.is_some() {
+                return;
+            }
+            failure.given_up_by = by;
         }
+        self.assign_blame((key, node), region, now);
     }
 
     /// Marks a node as possibly having regions that it cannot serve, and wakes the control loop to check it.
@@ -333,6 +356,7 @@ impl Leader {
     /// obsolete failure reports.
     pub fn report_unserved(&self, now: BootTime) {
         let found = &self.metrics.found;
+        self.review_quarantine(now);
         let (mut unnamed, mut some_named) = (Vec::new(), false);
         for mut entry in self.nodes.iter_mut() {
             let key = *entry.key();
@@ -356,7 +380,10 @@ impl Leader {
             } else {
                 found.clear(Kind::StorageMissing, &key.to_string());
             }
-            let failing = entry.failures.keys().find_map(|region| Some((region, entry.failure(*region)?)));
+            self.report_quarantined(&entry, now);
+            let reported =
+                |region| entry.failure(region).filter(|it| !matches!(it.blame, Blame::Crashes { .. }));
+            let failing = entry.failures.keys().find_map(|region| Some((region, reported(*region)?)));
             if let Some((region, failure)) = failing {
                 let what = format!(
                     "the datanode cannot open or write to {}, such as region {region}: {}",

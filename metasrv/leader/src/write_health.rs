@@ -1,4 +1,4 @@
-//! Records whether a datanode that sends heartbeats can also write: its storage checks, its stuck writes and the
+//! Records whether a datanode that sends heartbeats can also serve: its storage checks, its requests and the
 //! probes of its port. [`metasrv_core::impairment`] has the rules.
 
 use std::sync::atomic::Ordering;
@@ -6,52 +6,102 @@ use std::time::Duration;
 
 use metasrv_base::format::format_count;
 use metasrv_core::id::{Incarnation, NodeKey, RegionId};
-use metasrv_core::impairment::{Run, Vitals};
+use metasrv_core::impairment::{Run, Service, Vitals};
 use metasrv_core::time::BootTime;
-use metasrv_proto::admin::WriteHealth;
+use metasrv_proto::admin::{RequestFailures, WriteHealth};
 
 use super::leader::Leader;
 use super::node_state::Node;
 use super::node_table::NodeTable;
 use super::sparse::Empty;
 
-/// Maximum number of regions with stuck writes whose ids are kept for one datanode.
-const MAX_STUCK_IDS: usize = 64;
+/// Maximum number of ids in a [`TroubledRegions`].
+const MAX_LISTED_IDS: usize = 64;
 
-/// Maximum stored length of a storage check's error, in characters.
+/// Maximum stored length of an error, in characters.
 const MAX_ERROR_CHARS: usize = 512;
 
 /// Number of failed probes in a row after which a port is reported as unreachable.
 const PROBES_TO_REPORT: u32 = 3;
 
-/// The evidence of whether one datanode can write.
+/// The regions of one datanode that have a problem.
+#[derive(Default)]
+pub struct TroubledRegions {
+    /// When the oldest problem began. Meaningless without regions.
+    pub since: BootTime,
+    /// The listed regions, sorted. Some may have moved away since.
+    listed: Vec<RegionId>,
+    /// Number of further regions.
+    unlisted: usize,
+}
+
+impl TroubledRegions {
+    const NONE: TroubledRegions = TroubledRegions { since: BootTime::ZERO, listed: Vec::new(), unlisted: 0 };
+
+    fn new(ids: &[u64], count: u64, since: BootTime) -> TroubledRegions {
+        let mut listed: Vec<RegionId> = ids.iter().take(MAX_LISTED_IDS).copied().map(RegionId).collect();
+        listed.sort_unstable();
+        listed.dedup();
+        let unlisted = usize::try_from(count).unwrap_or(usize::MAX).saturating_sub(listed.len());
+        TroubledRegions { since, listed, unlisted }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.listed.is_empty() && self.unlisted == 0
+    }
+
+    /// Returns whether the region is known to be among these.
+    pub fn contains(&self, region: RegionId) -> bool {
+        self.listed.binary_search(&region).is_ok()
+    }
+
+    /// Returns the listed regions that `node` still has.
+    pub fn listed_on<'a>(&'a self, node: &'a Node) -> impl Iterator<Item = RegionId> + 'a {
+        self.listed.iter().copied().filter(|region| node.regions.contains_key(region))
+    }
+
+    fn count_on(&self, node: &Node) -> usize {
+        self.listed_on(node).count().saturating_add(self.unlisted).min(node.regions.len())
+    }
+}
+
+/// The evidence of whether one datanode can serve.
 #[derive(Default)]
 pub struct NodeHealth {
-    /// The datanode's storage checks and port probes.
+    /// The datanode's storage checks, port probes and requests.
     pub vitals: Vitals,
     /// The error of the latest storage check. Empty if it passed.
     pub check_error: String,
-    /// When the oldest stuck write stopped making progress. Meaningless without stuck writes.
-    pub stuck_since: BootTime,
-    /// The listed regions with stuck writes, sorted. Some may have moved away since.
-    stuck: Vec<RegionId>,
-    /// Number of further regions with stuck writes.
-    unlisted_stuck: usize,
+    /// The regions with stuck writes.
+    pub stuck: TroubledRegions,
+    /// The regions whose requests fail.
+    pub failing: TroubledRegions,
+    /// The latest error of the first of `failing`.
+    pub request_error: String,
+    /// The reason why the latest probe rejected the port's certificate. Empty if it did not.
+    pub certificate_error: String,
+    /// Whether the port of this process has completed an HTTP/2 or TLS handshake. No other reply counts from then on.
+    pub has_verified_port: bool,
     /// Whether heartbeat responses request current storage checks.
     pub checks_wanted: bool,
     /// When the datanode's port is probed next.
     pub next_probe_at: BootTime,
+    /// The process whose loss the quarantine has counted. Cleared if that process returns.
+    pub counted_death: Option<Incarnation>,
 }
 
 impl Empty for NodeHealth {
     const EMPTY: &'static NodeHealth = &NodeHealth {
         vitals: Vitals::UNKNOWN,
         check_error: String::new(),
-        stuck_since: BootTime::ZERO,
-        stuck: Vec::new(),
-        unlisted_stuck: 0,
+        stuck: TroubledRegions::NONE,
+        failing: TroubledRegions::NONE,
+        request_error: String::new(),
+        certificate_error: String::new(),
+        has_verified_port: false,
         checks_wanted: false,
         next_probe_at: BootTime::ZERO,
+        counted_death: None,
     };
 }
 
@@ -68,11 +118,12 @@ impl NodeHealth {
         probes.failed && probes.count >= PROBES_TO_REPORT
     }
 
-    fn has_stuck_writes(&self) -> bool {
-        !self.stuck.is_empty() || self.unlisted_stuck > 0
+    fn has_troubled_regions(&self) -> bool {
+        !self.stuck.is_empty() || !self.failing.is_empty()
     }
 
-    fn record(&mut self, report: &WriteHealth, now: BootTime) {
+    /// Records a report of a datanode that has `regions` regions.
+    fn record(&mut self, report: &WriteHealth, regions: usize, now: BootTime) {
         let ago = |ms: u64| {
             BootTime::from_nanos(
                 now.as_nanos()
@@ -84,50 +135,71 @@ impl NodeHealth {
             checks.map(|it| Run::new(it.failed, it.count, ago(it.for_ms), ago(it.latest_ms_ago))),
             now,
         );
-        self.check_error =
-            checks.map(|it| it.error.chars().take(MAX_ERROR_CHARS).collect()).unwrap_or_default();
-        self.stuck = report.stuck_region_ids.iter().take(MAX_STUCK_IDS).copied().map(RegionId).collect();
-        self.stuck.sort_unstable();
-        self.stuck.dedup();
-        self.unlisted_stuck =
-            usize::try_from(report.stuck_regions).unwrap_or(usize::MAX).saturating_sub(self.stuck.len());
-        self.stuck_since = ago(report.stuck_ms);
+        let cut = |error: &str| error.chars().take(MAX_ERROR_CHARS).collect();
+        self.check_error = checks.map(|it| cut(&it.error)).unwrap_or_default();
+        self.stuck =
+            TroubledRegions::new(&report.stuck_region_ids, report.stuck_regions, ago(report.stuck_ms));
+        let none = RequestFailures::default();
+        let failures = report.request_failures.as_ref().unwrap_or(&none);
+        self.failing = TroubledRegions::new(&failures.region_ids, failures.regions, ago(failures.for_ms));
+        self.request_error = cut(&failures.error);
+        // The report may still have regions that have just moved away.
+        let failing = usize::try_from(failures.regions_without_success).unwrap_or(usize::MAX).min(regions);
+        self.vitals.record_requests(report.requests_succeed, (failing, regions), self.failing.since, now);
     }
 }
 
 impl Node {
-    /// Returns the listed regions of this datanode whose writes are stuck.
-    pub fn listed_stuck_regions(&self) -> impl Iterator<Item = RegionId> + '_ {
-        self.write_health.stuck.iter().copied().filter(|region| self.regions.contains_key(region))
-    }
-
     /// Returns the number of this datanode's regions whose writes are stuck.
     pub fn stuck_regions(&self) -> usize {
-        self.listed_stuck_regions()
-            .count()
-            .saturating_add(self.write_health.unlisted_stuck)
-            .min(self.regions.len())
+        self.write_health.stuck.count_on(self)
+    }
+
+    /// Returns the number of this datanode's regions whose requests fail.
+    pub fn failing_regions(&self) -> usize {
+        self.write_health.failing.count_on(self)
+    }
+
+    /// Returns the listed regions with stuck writes, and then the other listed ones whose requests fail.
+    pub fn listed_troubled_regions(&self) -> impl Iterator<Item = RegionId> + '_ {
+        let NodeHealth { stuck, failing, .. } = &*self.write_health;
+        stuck.listed_on(self).chain(failing.listed_on(self).filter(|region| !stuck.contains(*region)))
     }
 
     /// Returns the number of regions that may not be writable although the datanode sends heartbeats.
     pub fn regions_in_doubt(&self) -> usize {
-        if self.write_health.vitals.fault().is_some() { self.regions.len() } else { self.stuck_regions() }
+        let NodeHealth { vitals, stuck, failing, .. } = &*self.write_health;
+        let troubled =
+            self.listed_troubled_regions().count().saturating_add(stuck.unlisted.max(failing.unlisted));
+        if vitals.fault().is_some() { self.regions.len() } else { troubled.min(self.regions.len()) }
     }
 
     /// Returns whether this region is known to be among [`Node::regions_in_doubt`].
     pub fn is_in_doubt(&self, region: RegionId) -> bool {
-        self.write_health.vitals.fault().is_some() || self.write_health.stuck.binary_search(&region).is_ok()
+        let health = &self.write_health;
+        health.vitals.fault().is_some() || health.stuck.contains(region) || health.failing.contains(region)
     }
 
-    /// Describes the datanode's failed storage checks, stuck writes and unreachable port. Empty if it has none.
+    /// Describes the latest failed probe of the datanode's port.
+    pub fn describe_port_failure(&self) -> String {
+        match &*self.write_health.certificate_error {
+            "" => format!("the leader cannot connect to {}", self.addr),
+            error => format!("the leader rejects the certificate at {}: {error}", self.addr),
+        }
+    }
+
+    /// Describes the datanode's failed storage checks, troubled regions and unreachable port. Empty if it has none.
     pub fn describe_problems(&self) -> String {
         let health = &self.write_health;
         let checks = health.vitals.checks().filter(|run| run.failed);
-        let stuck = Some(self.stuck_regions()).filter(|stuck| *stuck > 0);
+        let regions = |count: usize| (count > 0).then(|| format_count(count, "region"));
         let problems = [
             checks.map(|_| format!("storage checks fail: {}", health.check_error)),
-            stuck.map(|stuck| format!("writes to {} are stuck", format_count(stuck, "region"))),
-            health.is_port_unreachable().then(|| format!("the leader cannot connect to {}", self.addr)),
+            regions(self.stuck_regions()).map(|regions| format!("writes to {regions} are stuck")),
+            regions(self.failing_regions())
+                .filter(|_| checks.is_none())
+                .map(|regions| format!("requests to {regions} fail: {}", health.request_error)),
+            health.is_port_unreachable().then(|| self.describe_port_failure()),
         ];
         problems.into_iter().flatten().collect::<Vec<_>>().join("; ")
     }
@@ -156,15 +228,34 @@ impl Leader {
         now: BootTime,
     ) -> bool {
         let Some(mut entry) = self.nodes.get_mut(node) else { return false };
-        let has_state = entry.write_health.vitals.checks().is_some() || entry.write_health.has_stuck_writes();
+        let has_state =
+            entry.write_health.vitals.checks().is_some() || entry.write_health.has_troubled_regions();
         if entry.holder.current() != Some(process) || (report.is_none() && !has_state) {
             return false;
         }
+        let regions = entry.regions.len();
         let health = &mut *entry.write_health;
-        health.record(report.unwrap_or(&WriteHealth::default()), now);
-        if health.vitals.is_failing() || health.has_stuck_writes() {
+        health.record(report.unwrap_or(&WriteHealth::default()), regions, now);
+        if health.vitals.is_failing() || health.has_troubled_regions() {
             self.nodes.request_health_review();
         }
         health.checks_wanted
+    }
+
+    /// Returns the reason why a new process must not report itself as ready. Empty if it can serve.
+    pub fn readiness_obstacle(&self, node: &NodeKey, process: Incarnation) -> String {
+        let Some(entry) = self.nodes.get(node).filter(|entry| entry.holder.current() == Some(process)) else {
+            return "the leader has not admitted this process yet".to_owned();
+        };
+        let vitals = &entry.write_health.vitals;
+        match vitals.can_serve() {
+            Service::Works => String::new(),
+            Service::PortUnproven if vitals.probes().count == 0 => {
+                "the leader has not probed its port yet".to_owned()
+            }
+            Service::PortUnproven => entry.describe_port_failure(),
+            Service::Fails(_) => entry.describe_problems(),
+            _ => "its latest storage check has not passed".to_owned(),
+        }
     }
 }

@@ -81,11 +81,17 @@ impl Leader {
             );
             let writer = with_doubt(node, *region, writer);
             census.count(writer, 1, false);
-            missing = missing.or(writer.is_missing().then_some(*region));
+            // A quarantine is reported in any case, so prefer a region with another fault.
+            if writer.is_missing() && missing.is_none_or(|known| node.is_quarantined(known)) {
+                missing = Some(*region);
+            }
         }
-        let doubted =
-            node.listed_stuck_regions().chain(node.regions.keys().copied()).next().filter(|_| in_doubt > 0);
-        (missing.or(doubted), apart.len())
+        let doubted = node
+            .listed_troubled_regions()
+            .chain(node.regions.keys().copied())
+            .next()
+            .filter(|_| in_doubt > 0);
+        (missing.filter(|id| !node.is_quarantined(*id)).or(doubted).or(missing), apart.len())
     }
 
     /// Returns the datanode's regions whose leases must be checked individually, because they are withheld or
@@ -130,7 +136,7 @@ impl Leader {
     }
 }
 
-/// Returns `InDoubt` for a region whose writes are stuck or whose datanode is impaired, unless it has no writer.
+/// Returns `InDoubt` for a region whose requests are stuck or fail, or whose datanode is impaired, unless it has no writer.
 fn with_doubt(node: &Node, region: RegionId, writer: Writer) -> Writer {
     if writer != Writer::None && node.is_in_doubt(region) { Writer::InDoubt } else { writer }
 }

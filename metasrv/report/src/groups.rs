@@ -231,6 +231,11 @@ fn headline<'a>(head: &'a Event, group: &[&Event]) -> (String, &'a str) {
         EventKind::RecoveryFinished => "recovery from the storage finished".to_owned(),
         EventKind::FencingOn => "fencing mode on".to_owned(),
         EventKind::FencingOff => "fencing mode off".to_owned(),
+        EventKind::FailoverResumed
+            if why.strip_prefix("for ").is_some_and(|rest| rest.starts_with(char::is_numeric)) =>
+        {
+            "failover brake overridden".to_owned()
+        }
         // The brake or maintenance mode may still hold failovers.
         EventKind::FailoverResumed => "failover pause lifted".to_owned(),
         EventKind::BalanceChanged => {
@@ -246,6 +251,8 @@ fn headline<'a>(head: &'a Event, group: &[&Event]) -> (String, &'a str) {
         | EventKind::RegionMerged
         | EventKind::RegionRecovered
         | EventKind::RegionHeld
+        | EventKind::RegionQuarantined
+        | EventKind::RegionRetried
         | EventKind::RegionFailedOver
         | EventKind::RegionsWritable
         | EventKind::RegionEpochRaised
@@ -415,6 +422,7 @@ mod tests {
             ("balance_changed", "off: new rack", "balancing: off | new rack"),
             ("balance_changed", "advise", "balancing: advise | no reason given"),
             ("failover_resumed", "x", "failover pause lifted | x"),
+            ("failover_resumed", "for 10m: x", "failover brake overridden | for 10m: x"),
             ("region_unpinned", "x", "region 7 unpinned | x"),
         ] {
             let event =

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::survey::{Replica, STALE_AFTER_MS};
+use super::survey::{Replica, STALE_AFTER_MS, Survey};
 use super::table::{Column, Row, Visibility};
 use super::text::{cell, format_ago, format_count};
 
@@ -32,6 +32,21 @@ pub struct ReplicaRow {
     as_of_ms_ago: Option<u64>,
     /// The error message if the replica did not respond.
     pub error: Option<String>,
+    /// The name under which the other replicas know this address.
+    #[serde(skip)]
+    known_as: Option<String>,
+}
+
+impl ReplicaRow {
+    /// Adds the name that the other replicas report, which the table shows if this one does not respond.
+    pub fn named_by(self, survey: &Survey) -> ReplicaRow {
+        let missing = survey.missing_replicas().into_iter().map(|it| (&it.name, &it.addr));
+        let mut known = survey.members().iter().map(|it| (&it.name, &it.addr)).chain(missing);
+        ReplicaRow {
+            known_as: known.find(|(_, addr)| **addr == self.addr).map(|(name, _)| name.clone()),
+            ..self
+        }
+    }
 }
 
 impl Row for ReplicaRow {
@@ -39,7 +54,7 @@ impl Row for ReplicaRow {
         Column {
             title: "REPLICA",
             visibility: Visibility::Always,
-            cell: |replica, _| or_dash(&replica.name),
+            cell: |replica, _| or_dash(&replica.name.clone().or_else(|| replica.known_as.clone())),
         },
         Column { title: "ADDR", visibility: Visibility::Always, cell: |replica, _| cell(&replica.addr) },
         Column {
@@ -100,6 +115,7 @@ impl From<&Replica> for ReplicaRow {
                 revision: status.follower.map(|view| view.revision),
                 as_of_ms_ago: status.follower.map(|view| view.as_of_ms_ago),
                 error: None,
+                known_as: None,
             },
             Err(error) => ReplicaRow {
                 addr,
@@ -113,6 +129,7 @@ impl From<&Replica> for ReplicaRow {
                 revision: None,
                 as_of_ms_ago: None,
                 error: Some(error.to_string()),
+                known_as: None,
             },
         }
     }

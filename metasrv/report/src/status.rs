@@ -72,6 +72,8 @@ pub struct Overview {
     pub failovers: Option<String>,
     /// The reason why failovers are on hold. Empty if they proceed.
     pub failovers_why: String,
+    /// Time at which an operator's override of the failover brake ends. Null if there is none.
+    brake_overridden_until: Timestamp,
     /// The state that each replica reports about itself.
     replicas: Vec<ReplicaRow>,
     /// The recommended fix for the current fault. Null if there is no fault.
@@ -160,6 +162,7 @@ impl Overview {
     /// Adds the leader's failover state to the overview.
     pub fn add_failovers(&mut self, failovers: &GetFailoverResponse) {
         self.failovers_why = hold_reason(failovers);
+        self.brake_overridden_until = Timestamp(failovers.resumed_until_ms);
         self.failovers = Some(failovers.verdict.clone());
     }
 
@@ -241,7 +244,12 @@ impl Overview {
             as_of_ms_ago: furthest.map(|(_, view)| view.as_of_ms_ago),
             failovers: None,
             failovers_why: String::new(),
-            replicas: survey.replicas.iter().map(ReplicaRow::from).collect(),
+            brake_overridden_until: Timestamp(0),
+            replicas: survey
+                .replicas
+                .iter()
+                .map(|replica| ReplicaRow::from(replica).named_by(survey))
+                .collect(),
             cure,
             fencing: leading.and_then(|leader| leader.fencing.as_ref()).map(FencingRow::from),
             missing_replicas: missing_replicas.collect(),

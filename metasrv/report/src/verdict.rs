@@ -138,7 +138,15 @@ pub fn is_explained_by(condition: &Condition, causes: &[Cause]) -> bool {
     let codes: &[CauseCode] = match condition_kind(condition) {
         Some(Kind::StorageDown) => &[CauseCode::StorageDown],
         Some(Kind::PortUnreachable) => &[CauseCode::PortUnreachable],
-        Some(Kind::NodeImpaired) => &[CauseCode::PortUnreachable, CauseCode::NodeImpaired],
+        Some(Kind::NodeImpaired) => {
+            &[CauseCode::PortUnreachable, CauseCode::NodeImpaired, CauseCode::RequestsFail]
+        }
+        Some(Kind::RequestsFail) => {
+            &[CauseCode::NodeImpaired, CauseCode::WritesStuck, CauseCode::RequestsFail]
+        }
+        Some(Kind::RegionQuarantined) => {
+            return causes.iter().any(|it| it.code == CauseCode::Quarantined.name());
+        }
         Some(Kind::WritesStuck) => &[CauseCode::NodeImpaired, CauseCode::WritesStuck],
         _ => return false,
     };

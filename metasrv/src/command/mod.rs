@@ -139,10 +139,9 @@ fn serve(config: Config, settings: Settings, warnings: &[Problem], arguments: Se
         let process = ProcessContext { logs, settings, flags, asked };
         server::run(config, faults, process).await.map_err(|error| error.to_string())
     });
-    match result.and_then(|served| served) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => report_failure(&error),
-    }
+    let error = result.and_then(|served| served).err();
+    metasrv_trace::stderr::finish(error.as_deref());
+    if error.is_some() { ExitCode::from(EXIT_FAILURE) } else { ExitCode::SUCCESS }
 }
 
 /// Runs a server with the process setup of `metasrv serve`: a multi-threaded runtime, no transparent huge

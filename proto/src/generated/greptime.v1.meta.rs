@@ -188,7 +188,7 @@ pub struct HeartbeatRequest {
         super::super::super::metasrv::v1::GivenUpRegion,
     >,
     /// Whether this datanode can write. Each request with statistics repeats the whole report. Absent if the
-    /// datanode has no storage check and no stuck writes.
+    /// datanode has no storage check and nothing to report.
     #[prost(message, optional, boxed, tag = "109")]
     pub write_health: ::core::option::Option<
         ::prost::alloc::boxed::Box<super::super::super::metasrv::v1::WriteHealth>,
@@ -206,6 +206,9 @@ pub struct HeartbeatRequest {
     /// on this stream. At most 1,000 regions.
     #[prost(message, repeated, tag = "112")]
     pub served: ::prost::alloc::vec::Vec<super::super::super::metasrv::v1::ServedRegion>,
+    /// Whether this process still waits for a response without `not_ready`.
+    #[prost(bool, tag = "113")]
+    pub awaits_readiness: bool,
     #[prost(oneof = "heartbeat_request::NodeWorkloads", tags = "10, 11, 12")]
     pub node_workloads: ::core::option::Option<heartbeat_request::NodeWorkloads>,
 }
@@ -354,6 +357,10 @@ pub struct HeartbeatResponse {
     /// is on the new one. The datanode must not report itself as ready. Set only together with `region_lease`.
     #[prost(bool, tag = "108")]
     pub storage_changed: bool,
+    /// In response to `awaits_readiness`: the reason why the leader does not know that this process can serve
+    /// clients. Empty if it can, and from a leader that does not judge this.
+    #[prost(string, tag = "109")]
+    pub not_ready: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeartbeatConfig {

@@ -892,8 +892,33 @@ pub struct WriteHealth {
     /// Longest time for which no write of one of these regions has ended.
     #[prost(uint64, tag = "4")]
     pub stuck_ms: u64,
+    /// Absent unless clients' requests keep failing in some region.
+    #[prost(message, optional, tag = "5")]
+    pub request_failures: ::core::option::Option<RequestFailures>,
+    /// Whether a client's request has succeeded since the previous report.
+    #[prost(bool, tag = "6")]
+    pub requests_succeed: bool,
 }
-/// The latest run of storage checks with the same result. A check is a small durable write.
+/// The regions in which clients' requests have failed or timed out for five seconds, or whose data is damaged.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RequestFailures {
+    /// Lists at most 64 of the regions.
+    #[prost(uint64, repeated, tag = "1")]
+    pub region_ids: ::prost::alloc::vec::Vec<u64>,
+    /// Number of such regions, including those that are not listed.
+    #[prost(uint64, tag = "2")]
+    pub regions: u64,
+    /// Number of those in which all reads or all writes fail.
+    #[prost(uint64, tag = "3")]
+    pub regions_without_success: u64,
+    /// Time since the first of the failures.
+    #[prost(uint64, tag = "4")]
+    pub for_ms: u64,
+    /// The latest error of the first listed region, at most 512 bytes.
+    #[prost(string, tag = "5")]
+    pub error: ::prost::alloc::string::String,
+}
+/// The latest run of storage checks with the same result. A check is a small durable write and a read.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StorageChecks {
     /// Whether the checks failed. A check fails with an error, or when it is two seconds late. A check that
@@ -2965,6 +2990,26 @@ pub struct NodeLeaseRecord {
     /// The durable state of up to 1,000 of the node's regions. An entry counts only while its epoch is the route's.
     #[prost(message, repeated, tag = "14")]
     pub served: ::prost::alloc::vec::Vec<ServedRegion>,
+    /// Whether a leader has ever connected to the port of a process of this datanode, at any address.
+    #[prost(bool, tag = "15")]
+    pub port_was_reached: bool,
+    /// Up to 64 of the node's regions that are held back, because processes died while they opened them.
+    #[prost(message, repeated, tag = "16")]
+    pub quarantined: ::prost::alloc::vec::Vec<QuarantinedRegion>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QuarantinedRegion {
+    #[prost(uint64, tag = "1")]
+    pub region_id: u64,
+    /// The entry counts only while this is the route's epoch.
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    /// The step of the back-off, from 1.
+    #[prost(uint32, tag = "3")]
+    pub level: u32,
+    /// Number of processes that died while they opened the region.
+    #[prost(uint32, tag = "4")]
+    pub crashes: u32,
 }
 /// A batch of one datanode's heartbeat statistics. Written asynchronously, so the record may lag.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5138,6 +5183,10 @@ pub struct DatanodeStatusResponse {
     /// Whether metasrv has found that this datanode came back with another storage. It is then not ready.
     #[prost(bool, tag = "11")]
     pub storage_changed: bool,
+    /// What this process has not shown yet since its start, such as an answer from metasrv. It is then not ready, and
+    /// `warming_up` is true. Empty afterwards.
+    #[prost(string, tag = "12")]
+    pub not_ready: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutRequest {
@@ -6906,6 +6955,20 @@ pub struct UnpinRegionsResponse {
     pub region_ids: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetryRegionsRequest {
+    /// Ids of the regions, from 1 to 100 of them. If one does not exist, none is retried.
+    #[prost(uint64, repeated, tag = "1")]
+    pub region_ids: ::prost::alloc::vec::Vec<u64>,
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetryRegionsResponse {
+    /// Ids of the regions that were quarantined.
+    #[prost(uint64, repeated, tag = "1")]
+    pub region_ids: ::prost::alloc::vec::Vec<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetFollowersRequest {
     /// Ids of the regions, at most 1,000. If one does not exist or belongs to a keyspace, none is changed.
     #[prost(uint64, repeated, tag = "1")]
@@ -7643,6 +7706,31 @@ pub mod operations_client {
                 .insert(GrpcMethod::new("metasrv.v1.Operations", "UnpinRegions"));
             self.inner.unary(req, path, codec).await
         }
+        /// Retries quarantined regions now. Does not wait for the result.
+        pub async fn retry_regions(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RetryRegionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RetryRegionsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.Operations/RetryRegions",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("metasrv.v1.Operations", "RetryRegions"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Sets the wanted number of followers of regions outside any keyspace. Returns once the setting is stored,
         /// before the followers have loaded. Idempotent.
         pub async fn set_followers(
@@ -7989,6 +8077,16 @@ pub mod operations_server {
             tonic::Status,
         > {
             Err(tonic::Status::unimplemented("Operations::unpin_regions is not implemented"))
+        }
+        /// Retries quarantined regions now. Does not wait for the result.
+        async fn retry_regions(
+            &self,
+            request: tonic::Request<super::RetryRegionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RetryRegionsResponse>,
+            tonic::Status,
+        > {
+            Err(tonic::Status::unimplemented("Operations::retry_regions is not implemented"))
         }
         /// Sets the wanted number of followers of regions outside any keyspace. Returns once the setting is stored,
         /// before the followers have loaded. Idempotent.
@@ -8796,6 +8894,51 @@ pub mod operations_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = UnpinRegionsSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/metasrv.v1.Operations/RetryRegions" => {
+                    #[allow(non_camel_case_types)]
+                    struct RetryRegionsSvc<T: Operations>(pub Arc<T>);
+                    impl<
+                        T: Operations,
+                    > tonic::server::UnaryService<super::RetryRegionsRequest>
+                    for RetryRegionsSvc<T> {
+                        type Response = super::RetryRegionsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RetryRegionsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Operations>::retry_regions(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RetryRegionsSvc(inner);
                         let codec = crate::codec::QuietCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -126,6 +126,7 @@ plays! {
     get_balance(GetBalanceRequest) -> GetBalanceResponse,
     set_balance(SetBalanceRequest) -> GetBalanceResponse,
     unpin_regions(UnpinRegionsRequest) -> UnpinRegionsResponse,
+    retry_regions(RetryRegionsRequest) -> RetryRegionsResponse,
     set_followers(SetFollowersRequest) -> SetFollowersResponse,
     list_procedures(ListProceduresRequest) -> ListProceduresResponse,
     cancel_procedure(CancelProcedureRequest) -> CancelProcedureResponse,

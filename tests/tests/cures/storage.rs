@@ -1,6 +1,7 @@
 //! Datanodes that send heartbeats, but cannot write to their storage.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use metasrv_core::health_verdict::CauseCode;
 use metasrv_proto::admin::PutRequest;
@@ -42,6 +43,35 @@ pub async fn a_datanode_with_stuck_writes_is_killed(code: CauseCode) {
     diagnose(&cluster, code, &phrases).await.offers_no_command();
     kill(&mut cluster, 1);
     recovers(&cluster).await;
+}
+
+/// The storage checks pass, and each put ends long before it would count as stuck.
+pub async fn a_datanode_whose_requests_time_out_is_killed(code: CauseCode) {
+    let mut cluster = start(quick().datanode_argument("--failpoint", "put=sleep(900)"), 2).await;
+    let region = cluster.regions(0).await.unwrap().into_iter().find(|region| region.node_id == 1).unwrap();
+    let put = PutRequest { region_id: region.region_id, key: b"k".to_vec(), value: Vec::new() };
+    let client = tokio::spawn(async move {
+        let mut datanode = KeyValueClient::new(channel(&region.node_addr));
+        loop {
+            let _ = tokio::time::timeout(Duration::from_millis(700), datanode.put(put.clone())).await;
+            tokio::time::sleep(Duration::from_millis(400)).await;
+        }
+    });
+    diagnose(&cluster, code, &["timed out", "kill its process"]).await.offers_no_command();
+    client.abort();
+    kill(&mut cluster, 1);
+    recovers(&cluster).await;
+}
+
+pub async fn a_repaired_region_is_retried(code: CauseCode) {
+    let cluster = start(quick(), 2).await;
+    let obstacle = cluster.directory().join("regions/5");
+    std::fs::write(&obstacle, "").unwrap();
+    cluster.create_regions(1, None).await;
+    let screen =
+        diagnose(&cluster, code, &["region 5 is quarantined", "datanodes 1 and 2", "os error"]).await;
+    std::fs::remove_file(obstacle).unwrap();
+    screen.cures_with(&cluster, "metactl region retry 5").await;
 }
 
 /// Uses the default lease, so that the outage lasts long enough to be seen on a busy machine.

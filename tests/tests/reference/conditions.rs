@@ -13,6 +13,11 @@ fn alert(kind: Kind) -> Option<&'static str> {
         Kind::PortUnreachable => Some("MetasrvPortUnreachable"),
         Kind::FollowersMissing => Some("MetasrvFollowersMissing"),
         Kind::ShardingFails => Some("MetasrvShardingRefused"),
+        Kind::RequestsFail => Some("MetasrvRequestsFail"),
+        Kind::RegionQuarantined => Some("MetasrvRegionQuarantined"),
+        Kind::EtcdMemberDown => Some("MetasrvEtcdMemberDown"),
+        Kind::CertificateExpires => Some("MetasrvPeerCertificateExpires"),
+        Kind::NoSuccessor => Some("MetasrvNoFailoverTarget"),
         _ => (kind.severity() == Severity::Bad).then_some("MetasrvConditionBad"),
     }
 }
@@ -37,12 +42,20 @@ fn background(kind: Kind) -> &'static str {
         Kind::StorageCopied => "[Copies of a disk](../operate/maintenance.md#resolve-a-copied-disk)",
         Kind::PortUnreachable => "[The port probe](../design/failover.md#the-port-probe)",
         Kind::StoreFailed | Kind::RecordUnreadable => "[Keys in the metadata store](keys.md)",
-        Kind::StoreRefuses | Kind::EtcdVersion | Kind::EtcdClusterMismatch => "[etcd](../deploy/etcd.md)",
+        Kind::StoreRefuses
+        | Kind::StoreLimits
+        | Kind::FailoverRejected
+        | Kind::EtcdVersion
+        | Kind::EtcdMemberDown
+        | Kind::EtcdClusterMismatch => "[etcd](../deploy/etcd.md)",
+        Kind::CertificateExpires => "[Security](../deploy/security.md)",
+        Kind::NameLookupSlow => "[Production](../deploy/production.md)",
+        Kind::RegionQuarantined => "[Quarantine](../design/failover.md#quarantine)",
         Kind::ConnectionsExhausted => "[Sizing](../deploy/production.md#sizing)",
         Kind::KeyspaceSpansStorages | Kind::OutsideZones => {
             "[Placement of a keyspace](../operate/keyspaces.md#restrict-the-zones)"
         }
-        Kind::NodeImpaired | Kind::WritesStuck | Kind::StorageDown => {
+        Kind::NodeImpaired | Kind::WritesStuck | Kind::RequestsFail | Kind::StorageDown => {
             "[Impaired datanodes](../design/failover.md#impaired-datanodes)"
         }
         Kind::FleetUneven | Kind::BalanceBlocked => "[Balancing](../operate/load.md#balancing)",

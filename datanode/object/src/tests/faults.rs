@@ -189,6 +189,52 @@ async fn an_accepted_loss_keeps_all_but_the_damaged_objects() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn an_accepted_loss_drops_only_a_lost_table() {
+    let world = World::new();
+    let (a, b) = (world.process().await, world.process().await);
+    a.open(1, 1, "", "").await;
+    a.put(1, 1, "ada", "1").await;
+    a.regions.flush(RegionId(1)).await.unwrap();
+    let table = world.last_object("db", "/compacted/").await;
+    a.put(1, 1, "bob", "1").await;
+    a.regions.flush(RegionId(1)).await.unwrap();
+    a.put(1, 1, "eve", "1").await;
+    a.crash();
+    world.delete("db", &table).await;
+    b.open(1, 2, "", "").await;
+    assert!(b.regions.scan(RegionId(1), b"", 0).await.unwrap_err().to_string().contains("accept-loss 1"));
+    let mut open = request(1, 3, range("", ""));
+    open.loss_accepted = true;
+    b.try_open(&open).await.unwrap();
+    assert_eq!(b.content(1).await, pairs([("bob", "1"), ("eve", "1")]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_region_that_cannot_compact_leaves_the_write_buffer_to_its_neighbour() {
+    let mut world = World::new();
+    world.options.write_buffer_bytes = 16 << 20;
+    let (a, b) = (world.process().await, world.process().await);
+    a.open(1, 1, "", "m").await;
+    a.put(1, 1, "a", "1").await;
+    a.regions.flush(RegionId(1)).await.unwrap();
+    a.crash();
+    world.delete("db", "/compacted/").await;
+    b.open(1, 2, "", "m").await;
+    b.open(2, 1, "m", "").await;
+    let (value, mut failures) = ("v".repeat(1 << 20), 0);
+    for _ in 0..2_000 {
+        failures += usize::from(b.try_put(1, 2, "a", &value).await.is_err());
+        if failures == 30 {
+            break;
+        }
+    }
+    assert_eq!(failures, 30, "the damaged region never filled its level 0");
+    for _ in 0..30 {
+        b.put(2, 1, "z", &value).await;
+    }
+}
+
 /// The state of a copy that was made during a merge: the record is from after it, and the databases are from before.
 #[tokio::test(start_paused = true)]
 async fn an_accepted_loss_falls_back_to_the_databases_from_before_a_merge() {

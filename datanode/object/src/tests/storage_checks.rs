@@ -41,8 +41,8 @@ async fn an_idle_datanode_checks_every_ten_seconds_and_a_busy_one_never() {
     sleep(10 * SECOND).await;
     node.take_checks();
     sleep(600 * SECOND).await;
-    assert_eq!(node.take_checks(), 60);
-    assert_eq!(world.sizes("scratch").await, [("scratch/checks/7".to_owned(), 0)]);
+    assert_eq!(node.take_checks(), 2 * 60, "a put and a get each");
+    assert_eq!(world.sizes("scratch").await, [("scratch/checks/7".to_owned(), 1_024)]);
 
     let before = node.task.keeper().write_health().passed_checks;
     for _ in 0..120 {
@@ -51,6 +51,17 @@ async fn an_idle_datanode_checks_every_ten_seconds_and_a_busy_one_never() {
     }
     assert_eq!(node.take_checks(), 0);
     assert!(node.task.keeper().write_health().passed_checks >= before + 59);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_check_fails_if_only_reads_fail() {
+    let (mut world, metasrv) = (World::new(), TestMetasrv::start());
+    let node = Datanode::start(&mut world, &metasrv, 1).await;
+    node.process.store.set_hook(|request| {
+        std::future::ready(if request.method == "GET" { Verdict::Fail } else { Verdict::Pass })
+    });
+    sleep(30 * SECOND).await;
+    assert!(node.task.keeper().write_health().failed_checks >= 5);
 }
 
 /// In the first round the held requests are answered at the end. In the second they never are.

@@ -6,6 +6,9 @@ use std::time::Duration;
 use super::backend::Backend;
 use super::flags::Reader;
 
+/// The error for a command or flag that needs a bucket.
+pub const NOT_BUILT: &str = "this build has no object storage. Build the datanode with `make build`";
+
 /// Uninhabited placeholder for the bucket settings in a build without object storage.
 pub enum BucketSettings {}
 
@@ -13,10 +16,7 @@ impl BucketSettings {
     /// Reports an error to `reader` if `--storage` is set. Always returns `None`.
     pub fn read(reader: &mut Reader) -> Option<BucketSettings> {
         if reader.text("storage").is_some() {
-            reader.problems.push(
-                "--storage: this build has no object storage. Build the datanode with `make build`"
-                    .to_owned(),
-            );
+            reader.problems.push(format!("--storage: {NOT_BUILT}"));
         }
         None
     }

@@ -20,6 +20,7 @@ use tokio::time::timeout;
 use tonic::codegen::Service;
 
 use crate::shard::{Error, Result};
+use crate::tls::resolve::Resolver;
 use crate::tls::{self, ClientTls};
 
 /// The protocol that nodes offer each other through ALPN.
@@ -34,7 +35,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_IDLE_CONNECTIONS_PER_NODE: usize = 256;
 
 pub(super) struct PeerClient {
-    plain: Client<HttpConnector, Body>,
+    plain: Client<HttpConnector<Resolver>, Body>,
     /// The TLS settings with which the node connects to metasrv.
     tls: Option<ClientTls>,
     /// Created at the first request to a node with TLS, so that unreadable files fail only that request.
@@ -43,7 +44,7 @@ pub(super) struct PeerClient {
 
 impl PeerClient {
     pub fn new(tls: Option<&ClientTls>) -> PeerClient {
-        let mut connector = HttpConnector::new();
+        let mut connector = HttpConnector::new_with_resolver(Resolver::default());
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
         PeerClient { plain: pooled(connector), tls: tls.cloned(), secure: OnceLock::new() }

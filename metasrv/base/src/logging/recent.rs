@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::io::Write;
 
 use metasrv_proto::admin::{ReadLogRequest, ReadLogResponse};
+use metasrv_trace::stderr::Stderr;
 use parking_lot::Mutex;
 
 use super::line::without_colours;
@@ -68,7 +69,7 @@ impl Write for &RecentLog {
     fn write(&mut self, line: &[u8]) -> std::io::Result<usize> {
         let text = String::from_utf8_lossy(line.get(..MAX_LINE_BYTES).unwrap_or(line));
         self.push_line(&without_colours(text.trim_end()), wall_clock_ms());
-        std::io::stderr().write_all(line).map(|()| line.len())
+        Stderr::default().write(line)
     }
 
     fn flush(&mut self) -> std::io::Result<()> {

@@ -2,6 +2,7 @@
 //!
 //! | state of the region | result |
 //! | --- | --- |
+//! | its datanode leads it, but requests fail | reopens there, without the data that cannot be read |
 //! | its datanode leads it | refused: nothing is lost |
 //! | its datanode has the storage, but cannot open the region | starts empty there if its files are missing; existing files are not deleted |
 //! | an eligible datanode has its data | refused: failover moves it there |
@@ -21,7 +22,6 @@ use metasrv_core::procedure::Kind as ProcedureKind;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{AcceptLossRequest, AcceptLossResponse, RegionLoss, StoredEvent};
 use metasrv_store::schema::event::{self, DataOutcome, RouteChange};
-use metasrv_store::store::MAX_CHANGES;
 
 use super::background::reply_from_task;
 use super::queue::Command;
@@ -99,7 +99,7 @@ impl Command for AcceptLossRequest {
         }
         let (leader, mailbox) = (Arc::clone(&cx.leader), Arc::clone(&cx.mailbox));
         reply_from_task(state, reply, async move {
-            for batch in changes.chunks(MAX_CHANGES - 1) {
+            for batch in changes.chunks(leader.writer().batch_size()) {
                 let (routes, events): (Vec<RouteChange>, Vec<StoredEvent>) = batch.iter().cloned().unzip();
                 for change in &routes {
                     leader.nodes().withhold(&change.from, change.region, true);
@@ -109,6 +109,9 @@ impl Command for AcceptLossRequest {
                         leader.nodes().withhold(&change.from, change.region, false);
                     }
                     return Err(error.into());
+                }
+                for change in &routes {
+                    leader.retry_region(&change.to, change.region);
                 }
                 failover::send_open_instructions(&leader, &mailbox, &routes);
             }
@@ -153,6 +156,12 @@ fn describe_dropped_data(cx: &Context, node: &Node, region: RegionId) -> String 
         (None, Some(failure)) => {
             format!("what cannot be read, and nothing else. The datanode reports: {}", failure.why)
         }
+        (None, None) if node.write_health.failing.contains(region) => {
+            format!(
+                "what cannot be read, and nothing else. The datanode reports: {}",
+                node.write_health.request_error
+            )
+        }
         (None, None) => format!("all its data, which is in {}", node.storage_name_of(region)),
     }
 }
@@ -173,6 +182,10 @@ fn choose_new_owner(
     let (storage, lacks_data, fails, is_gone) = {
         let entry = cx.leader.nodes().get(node).ok_or_else(|| format!("the leader does not know {name}"))?;
         if cx.leader.is_writable(&entry, region, now) {
+            // The same process gets the next epoch, so no lease has to expire.
+            if entry.write_health.failing.contains(region) && epoch.next() > epoch {
+                return Ok(*node);
+            }
             return Err(format!("{name} writes to the region, so nothing is lost").into());
         }
         let health = cx.leader.nodes().health(&entry, &cx.leader.nodes().silence_clock(), now);

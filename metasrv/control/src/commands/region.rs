@@ -1,4 +1,4 @@
-//! Commands on regions: migrate, drop and explain.
+//! Commands on regions: migrate, retry, drop and explain.
 
 use std::sync::Arc;
 
@@ -6,8 +6,9 @@ use metasrv_core::id::{NodeId, RegionId};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{
     DropRegionRequest, DropRegionResponse, ExplainRegionRequest, ExplainRegionResponse, MigrateRegionRequest,
-    MigrateRegionResponse,
+    MigrateRegionResponse, RetryRegionsRequest, RetryRegionsResponse,
 };
+use metasrv_store::schema::event;
 
 use super::background::reply_from_task;
 use super::diagnosis::explain;
@@ -36,6 +37,35 @@ impl Command for MigrateRegionRequest {
             to_node: receipt.to.0,
         });
         let _ = state.procedures.submit(&mut state.cx, Box::new(spec), caller, now);
+    }
+}
+
+/// Ends the back-off of quarantined regions.
+impl Command for RetryRegionsRequest {
+    type Response = RetryRegionsResponse;
+
+    fn run(self, state: &mut ControlState, reply: Reply<RetryRegionsResponse>, _: BootTime) {
+        let leader = &state.cx.leader;
+        let find = |id: &u64| {
+            let (node, _) = leader
+                .nodes()
+                .route_of(RegionId(*id))
+                .ok_or_else(|| ControlError::NotFound(leader.region_not_found(RegionId(*id))))?;
+            Ok((node, RegionId(*id)))
+        };
+        let mut regions: Vec<_> = match self.region_ids.iter().map(find).collect() {
+            Ok(regions) => regions,
+            Err(error) => return answer(reply, Err(error)),
+        };
+        regions.retain(|(node, region)| leader.retry_region(node, *region));
+        for (node, region) in &regions {
+            leader.record_event(event::region_retried(node, *region, &self.reason));
+        }
+        state.failover.replan();
+        answer(
+            reply,
+            Ok(RetryRegionsResponse { region_ids: regions.iter().map(|(_, region)| region.0).collect() }),
+        );
     }
 }
 

@@ -45,6 +45,12 @@ pub struct Context {
     pub claims: Claims,
     /// Datanodes that have regions and are lost, or whose recorded process has ended.
     pub lost_nodes: BTreeSet<NodeKey>,
+    /// Lost datanodes whose regions no other datanode can take.
+    pub stranded_nodes: BTreeSet<NodeKey>,
+    /// Datanodes that are not suspect yet, but whose stream has ended or whose heartbeat is overdue.
+    pub doubted_nodes: BTreeSet<NodeKey>,
+    /// Whether failovers wait a moment, because the loss of `doubted_nodes` would engage the brake.
+    pub is_brake_undecided: bool,
     /// The latest count of all datanodes and of the silent ones.
     pub node_counts: FleetHealth,
     pub take_overs: TakeOvers,
@@ -84,6 +90,9 @@ impl Context {
             brake: FailoverBrake::new(Limits::default()),
             claims: Claims::default(),
             lost_nodes: BTreeSet::new(),
+            stranded_nodes: BTreeSet::new(),
+            doubted_nodes: BTreeSet::new(),
+            is_brake_undecided: false,
             node_counts: FleetHealth::default(),
             take_overs: TakeOvers::default(),
             split_hints: Vec::new(),

@@ -179,7 +179,8 @@ pub fn scheduling_of_all(cx: &Context, now: BootTime) -> BTreeMap<NodeKey, NodeS
 
 /// Returns the reason why schedulers may not start anything in the cluster now, if there is one.
 pub fn scheduling_pause(cx: &Context, cluster: ClusterId, now: BootTime) -> Option<SchedulingPause> {
-    let has_lost_node = cx.lost_nodes.iter().any(|node| node.cluster == cluster);
+    // Regions without a target may wait forever, and must not stop the scheduling of the others.
+    let has_lost_node = cx.lost_nodes.difference(&cx.stranded_nodes).any(|node| node.cluster == cluster);
     if cx.settings.maintenance() {
         Some(SchedulingPause::Maintenance)
     } else if !matches!(cx.brake_decision(now), BrakeDecision::Proceed { .. }) {

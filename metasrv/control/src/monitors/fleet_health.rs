@@ -3,6 +3,9 @@
 //! The brake counts the datanodes of all clusters together, because a fault of this leader's network silences
 //! datanodes in every cluster.
 //!
+//! In fencing mode, datanodes that fail together are detected one after another. A datanode whose regions have moved
+//! therefore still counts until it has been silent for a whole lease, as it would without that mode.
+//!
 //! A count walks all nodes, and the control loop ticks hundreds of times per second during a drain. So the
 //! count runs only ten times per second, which is as fast as silence can be detected. It also runs at once
 //! when a process is known to have ended, or a datanode's regions have moved away.
@@ -10,8 +13,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use metasrv_core::detector::Health;
+use metasrv_core::detector::{Health, SilenceClock};
 use metasrv_core::failover_brake::{self, BrakeDecision, PauseReason};
+use metasrv_core::guard::Safeguard;
 use metasrv_core::id::{NodeKey, Role};
 use metasrv_core::incarnation::Holds;
 use metasrv_core::time::BootTime;
@@ -24,6 +28,9 @@ use metasrv_leader::{Node, NodeGauges};
 /// Interval between checks for copied storages, and for datanodes that need leases.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The longest time for which failovers wait to see whether the brake engages.
+const MAX_UNDECIDED: Duration = Duration::from_secs(1);
+
 /// The schedule of datanode counts, and the brake state that was last reported.
 #[derive(Default)]
 pub struct FleetMonitor {
@@ -31,6 +38,10 @@ pub struct FleetMonitor {
     counted_at: Option<BootTime>,
     /// When the checks of [`CHECK_INTERVAL`] are due.
     check_at: BootTime,
+    /// The lost datanodes that had regions, until they have been silent for a lease.
+    recent_losses: BTreeSet<NodeKey>,
+    /// Since when the doubted datanodes have been enough to engage the brake.
+    undecided_since: Option<BootTime>,
     is_pause_logged: bool,
     /// Whether the history's latest brake event is `brake_engaged`.
     is_pause_recorded: bool,
@@ -60,15 +71,27 @@ impl FleetMonitor {
         let mut measured = NodeGauges::default();
         let mut gone = BTreeSet::new();
         let mut not_lost = 0_usize;
-        let mut changed = Vec::new();
+        let (mut changed, mut died) = (Vec::new(), Vec::new());
+        let (earlier_losses, mut doubted_holders) = (std::mem::take(&mut self.recent_losses), 0);
+        cx.doubted_nodes.clear();
         for entry in cx.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode) {
             let health = cx.leader.nodes().health(&entry, &listening, now);
             if presence::has_changed(cx, entry.key(), &entry, &health, now) {
                 changed.push(*entry.key());
             }
             let holds = if entry.regions.is_empty() { Holds::Nothing } else { Holds::Regions };
+            let is_recent = matches!(health, Health::Lost { .. })
+                && (holds == Holds::Regions || earlier_losses.contains(entry.key()))
+                && presence::silence(cx, &entry, now) < cx.leader.timing().region_lease
+                && Safeguard::RecentLossesCount.is_enabled();
+            self.recent_losses.extend(is_recent.then_some(*entry.key()));
             if matches!(health, Health::Alive) || !is_expected(cx, entry.key(), &entry, now) {
-                counted.count(&health, holds);
+                counted.count(&health, if is_recent { Holds::Regions } else { holds });
+            }
+            if matches!(health, Health::Alive) && is_doubted(&entry, &listening, now) {
+                cx.doubted_nodes.insert(*entry.key());
+                doubted_holders +=
+                    usize::from(holds == Holds::Regions && !is_expected(cx, entry.key(), &entry, now));
             }
             match health {
                 Health::Alive => measured.alive += 1,
@@ -77,12 +100,20 @@ impl FleetMonitor {
                 Health::Lost { .. } => {}
             }
             not_lost = not_lost.saturating_add(usize::from(!matches!(health, Health::Lost { .. })));
-            if holds == Holds::Regions && (entry.is_dead() || matches!(health, Health::Lost { .. })) {
+            let is_down = entry.is_dead() || matches!(health, Health::Lost { .. });
+            measured.missing += usize::from(is_down && !cx.settings.is_cordoned(entry.key()));
+            died.extend((is_down && entry.has_uncounted_death()).then_some(*entry.key()));
+            if holds == Holds::Regions && is_down {
                 gone.insert(*entry.key());
                 measured.waiting += entry.regions.len();
                 if entry.writes_past_lease && !entry.is_dead() {
                     measured.past_lease += entry.regions.len();
                 }
+            }
+        }
+        for key in &died {
+            if let Some(mut entry) = cx.leader.nodes().get_mut(key) {
+                cx.leader.record_death((key, &mut entry), now);
             }
         }
         for node in &changed {
@@ -91,6 +122,11 @@ impl FleetMonitor {
         cx.leader.set_node_gauges(measured);
         cx.leader.adjust_heartbeat_interval(not_lost);
         cx.brake.observe(counted, now);
+        let at_worst = failover_brake::FleetHealth { silent: counted.silent + doubted_holders, ..counted };
+        let is_open =
+            !gone.is_empty() && cx.brake.is_engaged_by(at_worst) && !cx.brake.is_engaged_by(counted);
+        self.undecided_since = is_open.then(|| self.undecided_since.unwrap_or(now));
+        cx.is_brake_undecided = self.undecided_since.is_some_and(|since| now.since(since) < MAX_UNDECIDED);
         cx.lost_nodes = gone;
         cx.node_counts = counted;
         self.counted_at = Some(now);
@@ -151,6 +187,12 @@ impl FleetMonitor {
             self.gauge_reason = Some(why);
         }
     }
+}
+
+/// Returns whether a datanode may have failed a moment ago.
+fn is_doubted(node: &Node, listening: &SilenceClock, now: BootTime) -> bool {
+    node.heartbeats.is_some_and(|heard| !heard.has_stream() || heard.is_overdue(listening, now))
+        && Safeguard::TargetIsHeard.is_enabled()
 }
 
 /// Returns whether a datanode's silence has a known cause: its process has ended or is shutting down, or its

@@ -1,5 +1,5 @@
 //! Reviews the write health of all datanodes: applies the guards of [`metasrv_core::impairment`], and reports
-//! impaired datanodes, stuck writes and storage outages.
+//! impaired datanodes, stuck writes, failing requests and storage outages.
 //!
 //! A review walks all datanodes, so it runs only while some datanode has a problem.
 
@@ -52,6 +52,7 @@ struct NodeSnapshot {
     vitals: Option<Vitals>,
     has_regions: bool,
     stuck_regions: usize,
+    has_failing_requests: bool,
     /// Human-readable description of the datanode's problems.
     problems: String,
     checks_wanted: bool,
@@ -92,7 +93,11 @@ impl ImpairmentMonitor {
         self.report(cx, &clusters, now);
         let has_problem = |node: &NodeSnapshot| {
             let is_failing = node.vitals.is_some_and(|vitals| vitals.is_failing());
-            is_failing || node.fitness() != Fitness::Sound || node.stuck_regions > 0 || node.checks_wanted
+            is_failing
+                || node.fitness() != Fitness::Sound
+                || node.stuck_regions > 0
+                || node.has_failing_requests
+                || node.checks_wanted
         };
         self.is_active = clusters.values().flatten().any(has_problem)
             || !cx.impairment.guards.values().all(Guards::is_idle)
@@ -192,7 +197,7 @@ impl ImpairmentMonitor {
                 tracing::warn!(%term, node = %key, "datanode {} is impaired: {}", key.id, node.problems);
                 leader.record_event(node_event(EventKind::NodeImpaired, &key, &node.problems));
             }
-            if fitness == Fitness::Impaired {
+            if fitness >= Fitness::FailsRequests {
                 found.insert((Kind::NodeImpaired, key.to_string()), &node.problems);
             } else if node.stuck_regions > 0 {
                 let condition = (Kind::WritesStuck, key.to_string());
@@ -202,6 +207,8 @@ impl ImpairmentMonitor {
                         .queue_rate_limited(node_event(EventKind::WritesStuck, &key, &node.problems), now);
                 }
                 found.insert(condition, &node.problems);
+            } else if node.has_failing_requests {
+                found.insert((Kind::RequestsFail, key.to_string()), &node.problems);
             }
         }
         self.impaired.retain(|key| leader.nodes().contains_key(key));
@@ -225,7 +232,8 @@ fn snapshot_nodes(cx: &Context, now: BootTime) -> BTreeMap<ClusterId, Vec<NodeSn
             continue;
         }
         let (vitals, stuck_regions) = (entry.write_health.vitals, entry.stuck_regions());
-        let has_problem = vitals.is_failing() || stuck_regions > 0;
+        let has_failing_requests = entry.failing_regions() > 0;
+        let has_problem = vitals.is_failing() || stuck_regions > 0 || has_failing_requests;
         clusters.entry(entry.key().cluster).or_default().push(NodeSnapshot {
             id: entry.key().id,
             storage: Arc::clone(&entry.storage),
@@ -233,6 +241,7 @@ fn snapshot_nodes(cx: &Context, now: BootTime) -> BTreeMap<ClusterId, Vec<NodeSn
             vitals: (contact == Contact::Heard).then_some(vitals),
             has_regions: !entry.regions.is_empty(),
             stuck_regions,
+            has_failing_requests,
             problems: if has_problem { entry.describe_problems() } else { String::new() },
             checks_wanted: entry.write_health.checks_wanted,
         });

@@ -10,6 +10,7 @@ pub mod impairment;
 pub mod placement_audit;
 pub mod ports;
 pub mod presence;
+pub mod quarantine;
 pub mod recovery;
 pub mod settings_upkeep;
 pub mod take_overs;
@@ -28,6 +29,7 @@ pub struct Monitors {
     pub fleet_health: fleet_health::FleetMonitor,
     pub reachability: ports::ReachabilityProber,
     pub impairment: impairment::ImpairmentMonitor,
+    pub quarantine: quarantine::QuarantineMonitor,
     pub capacity: capacity::CapacityMonitor,
     pub followers: followers::FollowerMonitor,
     pub recovery: recovery::RecoveryMonitor,
@@ -48,6 +50,7 @@ impl Monitors {
             fleet_health: Default::default(),
             reachability: Default::default(),
             impairment: Default::default(),
+            quarantine: Default::default(),
             capacity: Default::default(),
             followers: Default::default(),
             recovery: Default::default(),

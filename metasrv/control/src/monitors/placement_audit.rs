@@ -2,7 +2,7 @@
 //!
 //! | condition | subject | raised if |
 //! | --- | --- | --- |
-//! | `no_successor` | a keyspace, or all other regions | no other datanode could take a region over |
+//! | `no_successor` | a keyspace, or all other regions | the other datanodes could not take all regions of a datanode over |
 //! | `outside_zones` | a keyspace | a region is in a zone that the keyspace does not allow |
 //! | `keyspace_spans_storages` | a keyspace | its regions are in several storages |
 //!
@@ -161,12 +161,37 @@ fn classify_regions(leader: &Leader, node: &NodeKey) -> BTreeMap<AuditClass, Reg
     classes
 }
 
-/// Returns up to two datanodes that could take a region. With two, each holder has a successor.
-fn successors(candidates: &[Candidate], except: Option<NodeId>, needs: Needs<'_>) -> Vec<NodeId> {
-    let suitable = suitable(candidates, except, needs.storage);
-    let able =
-        candidates.iter().filter(|candidate| candidate.exclusion_for(except, suitable, needs).is_none());
-    able.take(2).map(|candidate| candidate.node).collect()
+/// The free places on the datanodes that could take a class of regions.
+#[derive(Default)]
+struct Room {
+    by_node: BTreeMap<NodeId, u64>,
+    total: u64,
+}
+
+impl Room {
+    /// The places on a datanode without a limit.
+    const UNLIMITED: u64 = 1 << 32;
+
+    fn find(candidates: &[Candidate], except: Option<NodeId>, needs: Needs<'_>) -> Room {
+        let suitable = suitable(candidates, except, needs.storage);
+        let free = |it: &Candidate| match it.max_regions {
+            0 => Room::UNLIMITED,
+            limit => limit.saturating_sub(it.regions.saturating_add(it.incoming)) as u64,
+        };
+        let able = candidates.iter().filter(|it| it.exclusion_for(except, suitable, needs).is_none());
+        let by_node: BTreeMap<NodeId, u64> = able.map(|it| (it.node, free(it))).collect();
+        Room { total: by_node.values().sum(), by_node }
+    }
+
+    /// Returns the free places on the datanodes other than `holder`.
+    fn without(&self, candidates: &[Candidate], holder: NodeId, needs: Needs<'_>) -> usize {
+        let places = match self.by_node.get(&holder) {
+            // Without the only datanode of a storage, those that name no storage become eligible.
+            Some(_) if self.by_node.len() == 1 => Room::find(candidates, Some(holder), needs).total,
+            own => self.total - own.copied().unwrap_or(0),
+        };
+        usize::try_from(places).unwrap_or(usize::MAX)
+    }
 }
 
 /// The findings about one keyspace, or about the regions without one.
@@ -189,8 +214,10 @@ fn run_audit(
     for (cluster, candidates) in clusters {
         let named: BTreeSet<&str> =
             candidates.iter().flat_map(|it| &it.keyspaces).map(String::as_str).collect();
-        let mut takers: BTreeMap<AuditClass, Vec<NodeId>> = BTreeMap::new();
+        let mut rooms: BTreeMap<_, Room> = BTreeMap::new();
         for holder in candidates {
+            // The holder's regions so far that compete for the same places.
+            let mut needed: BTreeMap<_, usize> = BTreeMap::new();
             for (mut class, regions) in classify_regions(leader, &NodeKey::datanode(*cluster, holder.node)) {
                 let zones = match class.keyspace.map(|id| keyspaces.get(&id)) {
                     Some(Some(keyspace)) => keyspace.settings.zones.as_slice(),
@@ -207,19 +234,27 @@ fn run_audit(
                     zones,
                 );
                 let tally = tallies.entry(class.keyspace).or_default();
-                let takers =
-                    takers.entry(class.clone()).or_insert_with(|| successors(candidates, None, needs));
-                let except = Some(holder.node);
-                if takers.is_empty()
-                    || (*takers == [holder.node] && successors(candidates, except, needs).is_empty())
-                {
-                    tally.stranded.add(&regions);
+                let key = (Arc::clone(&class.storage), class.group.clone(), needs.range, zones);
+                let room = rooms.entry(key).or_insert_with(|| Room::find(candidates, None, needs));
+                let places = room.without(candidates, holder.node, needs);
+                let needed =
+                    needed.entry((Arc::clone(&class.storage), class.group.clone(), zones)).or_default();
+                *needed += regions.count;
+                let count = needed.saturating_sub(places).min(regions.count);
+                if count > 0 {
+                    tally.stranded.add(&RegionSample {
+                        count,
+                        lowest: regions.lowest.iter().copied().take(count).collect(),
+                    });
                     tally.why_stranded.get_or_insert_with(|| {
-                        format!(
-                            "for datanode {}, {}",
-                            holder.node,
-                            no_candidate_reason(candidates, *cluster, except, needs)
-                        )
+                        let why = match places {
+                            0 => no_candidate_reason(candidates, *cluster, Some(holder.node), needs),
+                            _ => format!(
+                                "the other datanodes have room for only {} (--max-regions)",
+                                format_count(places, "region")
+                            ),
+                        };
+                        format!("for datanode {}, {why}", holder.node)
                     });
                 }
                 if !is_allowed(zones, &holder.zone) {

@@ -25,9 +25,9 @@ mod refusals;
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use metasrv_base::peer::PeerConnector;
+use metasrv_base::peer::{PeerConnector, server_expiry};
 use metasrv_core::detector::SilenceClock;
 use metasrv_core::id::{Incarnation, NodeKey, Role};
 use metasrv_core::time::BootTime;
@@ -179,13 +179,31 @@ fn silence_proves_loss(node: &Node, listening: &SilenceClock, now: BootTime) -> 
         && now >= node.trusted_until
 }
 
-async fn probe(peers: &PeerConnector, addr: &str) -> ProbeOutcome {
-    probe_within_timeout(peers, addr).await.unwrap_or_else(|partial| partial)
+/// Everything that one probe has found.
+struct Probe {
+    outcome: ProbeOutcome,
+    timed_out: bool,
+    /// Whether the port has completed a TLS handshake with a valid certificate, or answered in HTTP/2.
+    is_verified: bool,
+    /// The expiry time of a valid certificate.
+    expiry: Option<SystemTime>,
+    /// The reason why a TLS handshake has failed, unless the connection just ended.
+    tls_error: Option<String>,
 }
 
-/// Probes a port. If the probe times out, returns how far it got as the error.
-async fn probe_within_timeout(peers: &PeerConnector, addr: &str) -> Result<ProbeOutcome, ProbeOutcome> {
-    let mut outcome = ProbeOutcome::NoConnection;
+async fn probe(peers: &PeerConnector, addr: &str) -> ProbeOutcome {
+    probe_within(peers, addr, PROBE_TIMEOUT).await.outcome
+}
+
+/// Probes a port. If the probe times out, the result shows how far it got.
+async fn probe_within(peers: &PeerConnector, addr: &str, limit: Duration) -> Probe {
+    let mut found = Probe {
+        outcome: ProbeOutcome::NoConnection,
+        timed_out: false,
+        is_verified: false,
+        expiry: None,
+        tls_error: None,
+    };
     let attempt = async {
         let connection = match peers.open(addr).await {
             Ok(connection) => connection,
@@ -193,27 +211,34 @@ async fn probe_within_timeout(peers: &PeerConnector, addr: &str) -> Result<Probe
             Err(error) if error.kind() == ErrorKind::ConnectionReset => return ProbeOutcome::Accepted,
             Err(_) => return ProbeOutcome::NoConnection,
         };
-        outcome = ProbeOutcome::Accepted;
-        let responded = match peers.tls() {
-            // A TLS handshake that ends, even with an error, shows that a process is running.
-            Some(tls) => {
-                let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host);
-                drop(tls.connect(host, connection).await);
-                true
-            }
-            None => exchange_preface(connection).await.is_ok(),
+        found.outcome = ProbeOutcome::Accepted;
+        let Some(tls) = peers.tls() else {
+            let Ok(is_http2) = exchange_preface(connection).await else { return ProbeOutcome::Accepted };
+            found.is_verified = is_http2;
+            return ProbeOutcome::Responded;
         };
-        if responded { ProbeOutcome::Responded } else { ProbeOutcome::Accepted }
+        match tls.connect(addr.rsplit_once(':').map_or(addr, |(host, _)| host), connection).await {
+            Ok(stream) => (found.is_verified, found.expiry) = (true, server_expiry(&stream)),
+            Err(error) => {
+                found.tls_error = (error.kind() == ErrorKind::InvalidData).then(|| error.to_string())
+            }
+        }
+        // A TLS handshake that ends, even with an error, shows that a process is running.
+        ProbeOutcome::Responded
     };
-    let finished = tokio::time::timeout(PROBE_TIMEOUT, attempt).await;
-    finished.map_err(|_| outcome)
+    match tokio::time::timeout(limit, attempt).await {
+        Ok(outcome) => Probe { outcome, ..found },
+        Err(_) => Probe { timed_out: true, ..found },
+    }
 }
 
-/// Sends the HTTP/2 preface, and waits until the peer sends data or closes the connection. A reset is an
-/// error, because it comes from the kernel.
-async fn exchange_preface(mut connection: impl AsyncRead + AsyncWrite + Unpin) -> std::io::Result<usize> {
+/// Sends the HTTP/2 preface, and waits until the peer sends data or closes the connection. Returns whether the data
+/// begins with a `SETTINGS` frame. A reset is an error, because it comes from the kernel.
+async fn exchange_preface(mut connection: impl AsyncRead + AsyncWrite + Unpin) -> std::io::Result<bool> {
     connection.write_all(HTTP2_PREFACE).await?;
-    connection.read(&mut [0_u8; 16]).await
+    let mut reply = [0_u8; 16];
+    let length = connection.read(&mut reply).await?;
+    Ok(matches!(reply.get(..length), Some([0, _, _, 4, ..])))
 }
 
 impl PortProber {

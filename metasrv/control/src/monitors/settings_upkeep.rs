@@ -25,7 +25,7 @@ use crate::context::settings::{
     self, ChangeOrigin, CommitResult, MAX_CHANGES_PER_CHECK, ReportTarget, SettingChange,
 };
 use crate::context::tasks::Tasks;
-use metasrv_leader::{MAX_DELETIONS_PER_TXN, Node};
+use metasrv_leader::Node;
 
 /// Interval between checks for decommissioned datanodes that have returned. Such a datanode is cordoned in
 /// the meantime too.
@@ -128,11 +128,11 @@ impl SettingsUpkeep {
         let nodes = cx.leader.nodes().iter();
         let candidates = nodes.filter(|entry| is_departed(cx, entry.key(), entry, &listening, now, wall_ms));
         let departed: Vec<NodeKey> =
-            candidates.map(|entry| *entry.key()).take(MAX_DELETIONS_PER_TXN).collect();
+            candidates.map(|entry| *entry.key()).take(cx.leader.writer().batch_size()).collect();
         if departed.is_empty() {
             return;
         }
-        if departed.len() == MAX_DELETIONS_PER_TXN {
+        if departed.len() == cx.leader.writer().batch_size() {
             // More datanodes may be due for removal, so sweep again soon.
             self.sweep_at = now + CHECK_INTERVAL;
         }

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use metasrv_core::time::BootTime;
 use metasrv_store::schema::region::SharedAttributes;
-use metasrv_store::store::MAX_CHANGES;
 
 use crate::context::take_overs::PendingTakeOver;
 use crate::context::tasks::Tasks;
@@ -59,7 +58,7 @@ impl TakeOverMonitor {
         }
         let (mut finished, mut overdue) = (Vec::new(), Vec::new());
         state.pending.retain(|id, pending| {
-            if finished.len() >= MAX_CHANGES - 1 {
+            if finished.len() >= leader.writer().batch_size() {
                 return true;
             }
             let Some((node, region)) = leader.find_route(*id) else { return false };

@@ -20,7 +20,7 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(3);
 /// Number of regions, the busiest, whose keys one search or one request for advice queries.
 const MAX_QUERIED_REGIONS: usize = 10;
 
-/// Load in units per second below which a region causes no event.
+/// Load in units per second below which a region causes no event, and gets no row of its own in the advice.
 const MIN_EVENT_LOAD: u64 = 20;
 
 /// Share of a region's load, in percent, above which no split helps.
@@ -138,7 +138,7 @@ fn mean_datanode_load(leader: &Leader, now: BootTime) -> u64 {
     sum.checked_div(count).unwrap_or(0)
 }
 
-/// Names a key in the advice for its region. Adds a row after those of the keyspace if the region has none.
+/// Names a key in the advice for its region. Adds a row after those of the keyspace if a busy region has none.
 fn add_hot_key(advice: &mut Vec<Advice>, (keyspace, region, load): (&str, RegionId, u64), key: &SampledKey) {
     let mut sentence =
         format!("The hottest key is {}, with {} % of the region's load.", name_key(key), key.percent);
@@ -147,6 +147,12 @@ fn add_hot_key(advice: &mut Vec<Advice>, (keyspace, region, load): (&str, Region
     }
     if let Some(row) = advice.iter_mut().find(|row| row.region_id == region.0) {
         row.why = format!("{} {sentence}", row.why);
+        if row.action == "left_alone" && key.percent > UNSPLITTABLE_PERCENT {
+            "hot_key".clone_into(&mut row.action);
+        }
+        return;
+    }
+    if load < MIN_EVENT_LOAD {
         return;
     }
     let (keyspace, action) = (keyspace.to_owned(), "hot_key".to_owned());
@@ -172,7 +178,9 @@ mod tests {
         let mut advice = vec![row("orders", 7), row("users", 0)];
         let key = SampledKey { key: b"a b".to_vec(), percent: 40, truncated: false };
         add_hot_key(&mut advice, ("orders", RegionId(7), 100), &key);
-        add_hot_key(&mut advice, ("orders", RegionId(8), 100), &SampledKey { percent: 95, ..key });
+        add_hot_key(&mut advice, ("orders", RegionId(8), 100), &SampledKey { percent: 95, ..key.clone() });
+        add_hot_key(&mut advice, ("orders", RegionId(9), 2), &SampledKey { percent: 95, ..key });
+        assert_eq!(advice.len(), 3, "two requests a second make no key hot");
         assert_eq!(advice[0].why, "Reason. The hottest key is 'a b', with 40 % of the region's load.");
         assert_eq!((advice[1].action.as_str(), advice[1].region_id), ("hot_key", 8));
         assert!(advice[1].why.contains("A split cannot spread one key"), "{advice:?}");

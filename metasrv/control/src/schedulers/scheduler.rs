@@ -43,7 +43,7 @@ pub struct ClusterView {
     /// The complete keyspaces, by id.
     pub keyspaces: Arc<BTreeMap<u64, KnownKeyspace>>,
     pub clusters: BTreeMap<ClusterId, ClusterState>,
-    /// The regions that a procedure or a failover has claimed.
+    /// The regions that a procedure or a failover has claimed, or that have a quarantined copy.
     pub claimed: BTreeSet<RegionId>,
     /// Replies to queries for split keys since the scheduler's last plan.
     pub split_hints: Vec<SplitHint>,
@@ -111,7 +111,13 @@ impl ClusterView {
             leader: Arc::clone(&cx.leader),
             keyspaces: cx.leader.ready_keyspaces(),
             clusters: ids.into_iter().map(state).collect(),
-            claimed: cx.claims.regions().into_iter().chain(cx.followers.preloads.keys().copied()).collect(),
+            claimed: cx
+                .claims
+                .regions()
+                .into_iter()
+                .chain(cx.followers.preloads.keys().copied())
+                .chain(cx.leader.regions_with_quarantined_copies())
+                .collect(),
             split_hints,
             balance_mode: cx.settings.balance_mode(),
             timing: cx.balance_timing,

@@ -2,7 +2,8 @@
 //!
 //! A plan changes a region's list in three steps:
 //!
-//! 1. It adds followers until enough of them can stay.
+//! 1. It removes followers from datanodes with more copies than their limit, and adds followers until enough of them
+//!    can stay.
 //! 2. It removes the worst follower while there are too many. A working copy is removed only once the others
 //!    are warm, so a copy that moves is never missing.
 //! 3. If nothing changed, it may add a better copy, which makes a later plan remove the worst one.
@@ -311,6 +312,7 @@ impl<'a> Planner<'a> {
             followers.iter().for_each(|follower| self.tally(region, follower, -1));
             return self.plan.changes.push((region.region, Vec::new()));
         }
+        self.evict(region, &mut followers);
         let is_complete = self.fill(region, &mut followers);
         if region.target.is_none() {
             self.trim(region, &mut followers);
@@ -328,7 +330,8 @@ impl<'a> Planner<'a> {
         if is_steady && region.target.is_none() && !self.options.is_held && is_stored(&nodes(&followers)) {
             self.improve(region, &mut followers);
         }
-        if !is_complete && followers.len() <= region.wanted as usize {
+        let present = followers.iter().filter(|it| it.standing != Standing::Away).count();
+        if !is_complete && present <= region.wanted as usize {
             for follower in followers.iter().filter(|it| it.host.is_some_and(|it| self.hosts[it].is_drained))
             {
                 *self.plan.stranded.entry(follower.node).or_default() += 1;
@@ -340,6 +343,25 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Removes the followers on datanodes that exceed their limit, as after a failover of regions without a copy there.
+    fn evict(&mut self, region: &Copies<'_>, followers: &mut Vec<Follower>) {
+        followers.retain(|follower| {
+            let is_kept = self.options.is_held
+                || region.target == Some(follower.node)
+                || follower.host.is_none_or(|index| self.fits(index, 0));
+            if !is_kept {
+                self.tally(region, follower, -1);
+            }
+            is_kept
+        });
+    }
+
+    /// Returns whether a datanode's limit allows `added` more copies. Within the limit, each follower can be promoted.
+    fn fits(&self, index: usize, added: usize) -> bool {
+        let limit = self.hosts[index].candidate.max_regions;
+        limit == 0 || self.copies[index] + added <= limit
+    }
+
     /// Adds the region's target, and then followers until enough of them stay. Returns `false` if no datanode is
     /// eligible for one.
     fn fill(&mut self, region: &Copies<'a>, followers: &mut Vec<Follower>) -> bool {
@@ -348,7 +370,10 @@ impl<'a> Planner<'a> {
         if let Some(target) = target.filter(|index| self.pool(region).hosts.contains(index)) {
             self.add(region, followers, target);
         }
-        while followers.iter().filter(|it| it.standing <= Standing::Away).count() < region.wanted as usize {
+        // An absent copy never becomes warm, so it replaces no copy that is about to be closed.
+        let is_replacing = followers.iter().any(|it| it.standing == Standing::Retiring);
+        let worst_counted = if is_replacing { Standing::Staying } else { Standing::Away };
+        while followers.iter().filter(|it| it.standing <= worst_counted).count() < region.wanted as usize {
             let others = self.staying_hosts(region, followers, None);
             let Some(best) = self.best_host(region, followers, &others, |_, _| true) else {
                 self.plan.census.unplaced += (region.wanted as usize).saturating_sub(followers.len());
@@ -440,6 +465,7 @@ impl<'a> Planner<'a> {
             node != region.leader
                 && followers.iter().all(|it| it.node != node)
                 && !region.avoided.contains(&node)
+                && self.fits(*index, self.hosts[*index].candidate.incoming + 1)
                 && is_wanted(self, *index)
         };
         let score = |index: &usize| {

@@ -74,3 +74,14 @@ fn a_majority_needs_passes_that_are_newer_than_the_fault() {
         "one of two"
     );
 }
+
+#[test]
+fn a_second_passed_probe_does_not_take_back_the_first() {
+    let fault = Fault { is_port: true, is_requests: false, since: at(10), latest: at(15) };
+    let mut peer = Vitals::UNKNOWN;
+    peer.record_checks(Some(Run::new(false, 20, at(0), at(15))), at(15));
+    for second in [14, 16] {
+        peer.record_probe(false, at(second));
+        assert!(peer.is_free_of(fault), "{second}");
+    }
+}

@@ -160,7 +160,7 @@ impl Exclusion {
             Exclusion::Restarting => ("has", "have", "announced a restart"),
             Exclusion::FailsToOpen => ("fails", "fail", "to open regions"),
             Exclusion::NoCapacity => ("has", "have", "weight 0"),
-            Exclusion::Impaired => is("impaired (storage checks or port probes fail)"),
+            Exclusion::Impaired => is("impaired (storage checks, port probes or requests fail)"),
             Exclusion::Probation => is("on probation (impaired within the last 60 s)"),
             Exclusion::Full => ("has", "have", "reached the limit of regions (--max-regions)"),
             Exclusion::OtherStorage => ("does", "do", "not have the region's data"),

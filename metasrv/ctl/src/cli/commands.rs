@@ -243,6 +243,11 @@ pub enum RegionCommand {
     /// The command unpins 100 regions at a time. If it fails partway, the regions that it has already printed
     /// stay unpinned.
     Unpin(UnpinArgs),
+    /// Retry quarantined regions now, instead of after their back-off
+    ///
+    /// The command does not wait for the result. A region that still kills the process that opens it will kill one
+    /// more.
+    Retry(RetryArgs),
     /// Drop a region. Its data stays in the storage
     Drop(DropRegionArgs),
     /// Reopen regions without the data that their storage has lost. This cannot be undone
@@ -363,6 +368,17 @@ pub struct MigrateArgs {
 #[derive(Args)]
 pub struct UnpinArgs {
     /// The regions' ids
+    #[arg(value_name = "REGION", value_parser = region_id, required = true)]
+    pub regions: Vec<u64>,
+    /// The reason to record in the event log.
+    #[command(flatten)]
+    pub why: ReasonArg,
+}
+
+/// The arguments of `metactl region retry`.
+#[derive(Args)]
+pub struct RetryArgs {
+    /// The regions' ids, at most 100
     #[arg(value_name = "REGION", value_parser = region_id, required = true)]
     pub regions: Vec<u64>,
     /// The reason to record in the event log.

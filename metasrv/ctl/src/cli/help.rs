@@ -66,6 +66,7 @@ region create --count 12 --group logs --wait
 region set 7 8 --followers 1
 region set --group logs --followers 0
 region unpin 7 8
+region retry 7
 region drop 7 --dry-run
 region accept-loss 7 --dry-run
 region accept-loss 7 --reason 'disk lost'

@@ -25,7 +25,7 @@ pub use commands::{
     AcceptLossArgs, BalanceCommand, CreateRegionsArgs, DecommissionArgs, DrainArgs, DropRegionArgs,
     FailoverCommand, FencingCommand, LeaderCommand, MemberCommand, MigrateArgs, NodeArg, NodeCommand,
     PlanCommand, ProcedureCommand, ReasonArg, RebalanceArgs, RegionCommand, RegionFilter, RestartArgs,
-    RouteCommand, SetRegionsArgs, Switch, UnpinArgs, WaitCondition, WatchArg,
+    RetryArgs, RouteCommand, SetRegionsArgs, Switch, UnpinArgs, WaitCondition, WatchArg,
 };
 pub use etcd::EtcdCommand;
 pub use global::{GlobalArgs, TlsFlags};

@@ -78,6 +78,7 @@ fn every_change_takes_a_reason() {
         "balance off",
         "balance reset",
         "region unpin 7 8",
+        "region retry 7",
         "rebalance",
         "procedure cancel 9",
         "snapshot restore f",

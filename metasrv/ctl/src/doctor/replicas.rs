@@ -312,10 +312,14 @@ fn check_certificates(evidence: &Evidence, now_ms: u64) -> CheckOutcome {
             remedy,
         );
     }
-    CheckOutcome::ok(
-        "certificates",
-        if ends.is_empty() { "TLS is off" } else { "valid for more than a week" },
-    )
+    let has_warning =
+        evidence.survey.conditions().iter().any(|(_, it)| it.name == Kind::CertificateExpires.name());
+    let what = match ends.is_empty() {
+        _ if has_warning => "the warning certificate_expires names those that expire soon",
+        true => "TLS is off",
+        false => "valid for more than a week",
+    };
+    CheckOutcome::ok("certificates", what)
 }
 
 fn check_backlog(evidence: &Evidence) -> CheckOutcome {

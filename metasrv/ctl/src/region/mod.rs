@@ -4,6 +4,7 @@
 pub mod change;
 pub mod loss;
 pub mod pin;
+pub mod retry;
 pub mod show;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -104,7 +104,13 @@ fn fallback(survey: &Survey) -> Cure {
 fn blocks_store(condition: &Condition) -> bool {
     matches!(
         verdict::condition_kind(condition),
-        Some(Kind::InstallationMissing | Kind::StoreFailed | Kind::StoreRefuses | Kind::EtcdClusterMismatch)
+        Some(
+            Kind::InstallationMissing
+                | Kind::StoreFailed
+                | Kind::StoreRefuses
+                | Kind::EtcdClusterMismatch
+                | Kind::FailoverRejected
+        )
     )
 }
 

@@ -59,7 +59,13 @@ impl Overview {
             lines.push(("AS OF", format!("{}, at revision {revision}, from a standby", format_ago(age))));
         }
         if let Some(verdict) = &self.failovers {
-            lines.push(("FAILOVERS", describe_failovers(verdict, &self.failovers_why)));
+            let until = Some(self.brake_overridden_until).filter(|until| until.0 != 0);
+            let overridden =
+                until.map(|until| format!("; the brake is overridden until {}", until.format_local()));
+            lines.push((
+                "FAILOVERS",
+                describe_failovers(verdict, &self.failovers_why) + &overridden.unwrap_or_default(),
+            ));
         }
         if let Some(fencing) = &self.fencing {
             // During a fault, the screen offers no command other than the cure.

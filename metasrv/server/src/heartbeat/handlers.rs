@@ -90,6 +90,8 @@ pub struct HeartbeatAccumulator {
     pub storage_checks_wanted: bool,
     /// Whether the node came back with another storage.
     pub storage_changed: bool,
+    /// The reason why the node's process is not ready, if it has asked.
+    pub not_ready: String,
     /// The response to the node's report of its followers.
     pub followers: FollowerReply,
 }
@@ -105,6 +107,7 @@ impl HeartbeatAccumulator {
             list_regions: self.list_regions,
             storage_checks_wanted: self.storage_checks_wanted,
             storage_changed: self.storage_changed,
+            not_ready: self.not_ready,
             list_followers: self.followers.needs_list,
             followers_ready: self.followers.is_ready,
             ..HeartbeatResponse::default()

@@ -54,11 +54,20 @@ impl HeartbeatHandler for RegionLeaseHandler {
             return Ok(HandleControl::Continue);
         };
         // An instruction reply or a bare handshake has no region list to compare with the routes.
-        if request.mailbox_message.is_some() || request.peer.is_none() {
+        let has_report = request.mailbox_message.is_none() && request.peer.is_some();
+        accumulator.storage_checks_wanted = has_report
+            && leader.record_write_health(
+                &context.node,
+                process,
+                request.write_health.as_deref(),
+                context.now,
+            );
+        if request.awaits_readiness {
+            accumulator.not_ready = leader.readiness_obstacle(&context.node, process);
+        }
+        if !has_report {
             return Ok(HandleControl::Continue);
         }
-        accumulator.storage_checks_wanted =
-            leader.record_write_health(&context.node, process, request.write_health.as_deref(), context.now);
         let (followers, is_handshake) = (request.follower_set.as_deref(), !request.capabilities.is_empty());
         accumulator.followers = leader.record_followers(&context.node, process, followers, is_handshake);
         if !request.given_up_regions.is_empty() {
@@ -163,10 +172,11 @@ impl RegionLeaseHandler {
         context: &Context,
         accumulator: &mut HeartbeatAccumulator,
     ) {
-        if to_open.is_empty() {
+        let targets =
+            if to_open.is_empty() { Vec::new() } else { leader.opening_targets(&context.node, to_open) };
+        if targets.is_empty() {
             return;
         }
-        let targets = leader.opening_targets(&context.node, to_open);
         let payload = mailbox_message::Payload::Instruction(wire::open_regions(leader.term(), targets));
         accumulator.mailbox_message =
             Some(Box::new(self.mailbox.new_message(&context.node, OPEN_REGIONS, payload)));

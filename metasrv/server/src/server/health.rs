@@ -110,6 +110,7 @@ pub async fn report(health: Arc<ReplicaHealth>, reporter: HealthReporter) {
         let as_status = |serving| if serving { ServingStatus::Serving } else { ServingStatus::NotServing };
         reporter.set_service_status("", as_status(ready)).await;
         health.shared.metrics.ready.set(i64::from(ready));
+        update_process_metrics(&health.shared.metrics, health.shared.clock.now());
         update_condition_metrics(&health.shared.metrics, health.shared.clock.now());
         if health.leads() {
             reporter.set_serving::<HeartbeatService>().await;
@@ -118,6 +119,15 @@ pub async fn report(health: Arc<ReplicaHealth>, reporter: HealthReporter) {
         }
         reporter.set_serving::<AdminServer<AdminService>>().await;
         tokio::time::sleep(REPORT_INTERVAL).await;
+    }
+}
+
+/// Reports the dropped log lines and the slow name lookups, which lower crates record for the whole process.
+fn update_process_metrics(metrics: &Metrics, now: BootTime) {
+    let dropped = &metrics.log_lines_dropped;
+    dropped.inc_by(metasrv_trace::stderr::dropped_lines().saturating_sub(dropped.get()));
+    for (host, problem) in metasrv_tls::resolve::take_problems() {
+        metrics.found.raise(Kind::NameLookupSlow, &host, &problem, now);
     }
 }
 

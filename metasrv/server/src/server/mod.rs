@@ -34,7 +34,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_base::actor::ActorService;
-use metasrv_base::config::Config;
+use metasrv_base::config::{Config, StoreConfig};
 use metasrv_base::faults::Faults;
 use metasrv_base::peer::PeerConnector;
 use metasrv_proto::admin::admin_server::AdminServer;
@@ -142,8 +142,12 @@ where
         tasks.spawn("renewal lane", serve(udp_renewal::responder(Arc::clone(&shared), secret)));
     }
     tasks.spawn("slow consumer monitor", Arc::clone(&shared.slow_consumers).watch(Arc::clone(&metrics)));
-    tasks.spawn("log filter expiry", process.logs.clone().expire_overrides(clock));
+    tasks.spawn("log filter expiry", process.logs.clone().expire_overrides(Arc::clone(&clock)));
     tasks.spawn("health report", health::report(Arc::clone(&health), reporter));
+    if let (Some(tls), StoreConfig::Etcd { endpoints }) = (secure.etcd, &parts.config.store) {
+        let check = tls::watch_etcd_certificates(tls, endpoints.clone(), clock, Arc::clone(&metrics));
+        tasks.spawn("the check of etcd's certificates", check);
+    }
     if let Some(tls) = secure.grpc {
         tasks.spawn("certificate reload", tls::watch_certificates(tls, Arc::clone(&metrics)));
     }

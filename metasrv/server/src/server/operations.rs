@@ -24,8 +24,9 @@ use metasrv_proto::admin::{
     FencingResponse, GetBalanceRequest, GetBalanceResponse, GetFailoverRequest, GetFailoverResponse,
     ListEventsRequest, ListEventsResponse, ListProceduresRequest, ListProceduresResponse,
     MigrateRegionRequest, MigrateRegionResponse, RebalanceRequest, RebalanceResponse, RecoverRequest,
-    RecoverResponse, SetBalanceRequest, SetFailoverRequest, SetFollowersRequest, SetFollowersResponse,
-    SetMaintenanceRequest, StatsRecord, UnpinRegionsRequest, UnpinRegionsResponse,
+    RecoverResponse, RetryRegionsRequest, RetryRegionsResponse, SetBalanceRequest, SetFailoverRequest,
+    SetFollowersRequest, SetFollowersResponse, SetMaintenanceRequest, StatsRecord, UnpinRegionsRequest,
+    UnpinRegionsResponse,
 };
 use metasrv_store::schema::keys::Keys;
 use metasrv_store::schema::record;
@@ -41,8 +42,8 @@ use crate::heartbeat::service::ReplicaState;
 /// Number of a region's latest events included in an `ExplainRegion` response.
 const EXPLAIN_EVENT_LIMIT: u32 = 10;
 
-/// Maximum number of regions in one request to unpin. Their routes and events fit into one transaction.
-const MAX_UNPINNED_REGIONS: usize = 100;
+/// Maximum number of regions in one request to unpin or retry. Their routes and events fit into one transaction.
+const MAX_LISTED_REGIONS: usize = 100;
 
 /// Maximum number of region ids in one request to set followers.
 const MAX_SELECTED_REGIONS: usize = 1_000;
@@ -272,7 +273,16 @@ impl Operations for OperationsService {
         &self,
         request: Request<UnpinRegionsRequest>,
     ) -> Result<Response<UnpinRegionsResponse>, Status> {
-        self.handle_command("unpin_regions", request, check_unpin_regions).await
+        self.handle_command("unpin_regions", request, |it| check_region_list(&it.region_ids, &it.reason))
+            .await
+    }
+
+    async fn retry_regions(
+        &self,
+        request: Request<RetryRegionsRequest>,
+    ) -> Result<Response<RetryRegionsResponse>, Status> {
+        self.handle_command("retry_regions", request, |it| check_region_list(&it.region_ids, &it.reason))
+            .await
     }
 
     async fn list_procedures(
@@ -426,12 +436,12 @@ fn check_rebalance(request: &RebalanceRequest) -> Result<(), Status> {
     grpc_status::check_reason(&request.reason)
 }
 
-fn check_unpin_regions(request: &UnpinRegionsRequest) -> Result<(), Status> {
-    let count = request.region_ids.len();
-    if !(1..=MAX_UNPINNED_REGIONS).contains(&count) {
-        return Err(invalid("region_ids", format!("must have 1 to {MAX_UNPINNED_REGIONS} ids, not {count}")));
+fn check_region_list(ids: &[u64], reason: &str) -> Result<(), Status> {
+    let count = ids.len();
+    if !(1..=MAX_LISTED_REGIONS).contains(&count) {
+        return Err(invalid("region_ids", format!("must have 1 to {MAX_LISTED_REGIONS} ids, not {count}")));
     }
-    grpc_status::check_reason(&request.reason)
+    grpc_status::check_reason(reason)
 }
 
 fn check_set_followers(request: &SetFollowersRequest) -> Result<(), Status> {

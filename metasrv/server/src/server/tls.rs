@@ -8,10 +8,19 @@ use metasrv_base::authorization::{Authorizer, RejectionLog};
 use metasrv_base::config::Config;
 use metasrv_base::metrics::Metrics;
 use metasrv_core::time::Clock;
+use metasrv_settings::address;
+use metasrv_tls::client::server_expiry;
 use metasrv_tls::{ClientTls, Clients, ServerTls, TlsError};
+use tonic::transport::Uri;
 
 /// Interval between checks for changed certificate files, which also run while no client connects.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval between reads of etcd's certificates. Short enough to raise a condition again before it expires.
+const ETCD_CHECK_INTERVAL: Duration = Duration::from_secs(20);
+
+/// Time limit of the handshake with one etcd member.
+const ETCD_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A replica's TLS contexts and authorization policy. Without TLS settings, all traffic is plaintext and
 /// every caller is admitted.
@@ -59,6 +68,9 @@ impl TlsContext {
             return Ok(TlsContext { etcd, ..plain });
         };
         let grpc = ServerTls::new(tls.files.clone(), tls.clients, b"h2")?;
+        if let Some(host) = address::certified_host(&config.advertise_addr) {
+            grpc.require_host(host);
+        }
         // Client certificates stay optional on HTTP, because a kubelet sends its health probes without one.
         let on_http = if tls.clients == Clients::Required { Clients::Optional } else { tls.clients };
         let http = if tls.http {
@@ -83,5 +95,28 @@ pub async fn watch_certificates(tls: ServerTls, metrics: Arc<Metrics>) {
         let seconds = ends.map_or(0, |ends| i64::try_from(ends.as_secs()).unwrap_or(i64::MAX));
         metrics.tls_certificate_expiry.set(seconds);
         tokio::time::sleep(RELOAD_INTERVAL).await;
+    }
+}
+
+/// Warns before the certificate of an etcd member expires, or the one that this replica presents to etcd. Never returns.
+///
+/// Each check opens a new connection, because an open one keeps the certificate that it began with.
+pub async fn watch_etcd_certificates(
+    tls: ClientTls,
+    endpoints: Vec<String>,
+    clock: Arc<dyn Clock>,
+    metrics: Arc<Metrics>,
+) {
+    let report = |subject: &str, expiry| metrics.found.check_expiry(subject, expiry, clock.now());
+    loop {
+        report("etcd-tls-certificate", tls.expires_at());
+        for endpoint in &endpoints {
+            let Ok(uri) = endpoint.parse::<Uri>() else { continue };
+            let (Some(host), Some(port)) = (uri.host(), uri.port_u16()) else { continue };
+            if let Ok(Ok(stream)) = tokio::time::timeout(ETCD_CHECK_TIMEOUT, tls.open(host, port)).await {
+                report(&format!("etcd {endpoint}"), server_expiry(&stream));
+            }
+        }
+        tokio::time::sleep(ETCD_CHECK_INTERVAL).await;
     }
 }

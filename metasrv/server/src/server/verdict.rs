@@ -34,6 +34,9 @@ const ASSESS_INTERVAL: Duration = Duration::from_secs(1);
 /// reads, not just one.
 const OUTAGE_THRESHOLD: Duration = Duration::from_secs(1);
 
+/// Time without a leader after which a cluster in fencing mode is unhealthy. An election takes at most 6 s.
+const MAX_UNCONFIRMED: Duration = Duration::from_secs(10);
+
 /// Interval between log messages during an etcd outage.
 const OUTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -119,14 +122,22 @@ impl Assessor {
 
     fn assess_without_leader(&self, now: BootTime) -> Assessment {
         let AssessorState { last_leader: led, regions, writes_go_on, .. } = self.state().clone();
-        let left = led.map_or(Duration::ZERO, |(.., at)| (at + self.region_lease).since(now));
+        let left = led.as_ref().map_or(Duration::ZERO, |(.., at)| (*at + self.region_lease).since(now));
         let all = format_count(regions, "region");
+        let leaderless = now.since(led.as_ref().map_or(self.started, |(.., at)| *at));
+        let is_emptied =
+            self.shared.metrics.found.current(now).iter().any(|it| it.kind == Kind::InstallationMissing);
         let (verdict, what) = if writes_go_on == Some(true) {
             (
-                Verdict::Settling,
+                if leaderless < MAX_UNCONFIRMED { Verdict::Settling } else { Verdict::Unhealthy },
                 format!(
-                    "Datanodes keep writing to {all}, because fencing mode is on, but no region can move"
+                    "Fencing mode lets running datanodes write to {all}, but no replica can tell whether they do, and no region can move"
                 ),
+            )
+        } else if is_emptied {
+            (
+                Verdict::Unhealthy,
+                "The metadata is missing, so no replica can tell whether datanodes write".to_owned(),
             )
         } else if left.is_zero() && writes_go_on.is_none() {
             let name = &self.name;
@@ -141,7 +152,8 @@ impl Assessor {
         } else {
             (Verdict::Settling, format!("The leases of {all} last at most another {}", format_duration(left)))
         };
-        let unconfirmed = if verdict == Verdict::Settling { regions } else { 0 };
+        let unconfirmed =
+            if verdict == Verdict::Settling || writes_go_on == Some(true) { regions } else { 0 };
         Assessment {
             verdict: verdict.name().to_owned(),
             summary: format!("no replica leads. {what}"),
@@ -177,10 +189,26 @@ impl Assessor {
             ..Cause::default()
         };
         if let Some(silence) = self.etcd_outage(now) {
-            let text =
-                format!("etcd does not answer at {endpoints}, and has not for {}", format_duration(silence));
-            let advice = "Start the etcd members that are down, or restore the network to them, until a majority \
-                          is up. metasrv then recovers automatically.";
+            let failure = self.shared.view.borrow().failure.clone().unwrap_or_default();
+            // The error's last part is its cause. A TLS error has several such parts.
+            let at =
+                failure.find("invalid peer certificate").or_else(|| failure.find("received fatal alert"));
+            let error = at.and_then(|at| failure.get(at..)).or_else(|| failure.rsplit(": ").next());
+            let error = error.filter(|it| !it.is_empty()).map(|it| format!(": {it}")).unwrap_or_default();
+            let text = format!(
+                "etcd does not answer at {endpoints}, and has not for {}{error}",
+                format_duration(silence)
+            );
+            let advice = match at {
+                Some(_) => {
+                    "Renew or correct the certificates of etcd, or the replicas' --etcd-tls- files. `metasrv config \
+                            check` tests them. metasrv then recovers automatically."
+                }
+                None => {
+                    "Start the etcd members that are down, or restore the network to them, until a majority is up. \
+                         metasrv then recovers automatically."
+                }
+            };
             let silent = cause(CauseCode::EtcdSilent, text, advice.to_owned());
             return Some(Cause { since_ms: wall_clock_before(silence), ..silent });
         }

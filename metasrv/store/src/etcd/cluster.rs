@@ -52,6 +52,8 @@ struct State {
     /// Results of the last round of probes, by endpoint index.
     answers: BTreeMap<usize, ProbeAnswer>,
     failures: Vec<StoreError>,
+    /// The endpoints that gave no answer in the last round, by index.
+    silent: BTreeMap<usize, String>,
 }
 
 #[derive(Default)]
@@ -185,11 +187,16 @@ impl Members {
             probes.extend(endpoints.map(|endpoint| Probe { endpoint, client: None, login: login() }));
         }
         let results = join_all(probes.iter_mut().map(|probe| probe.run(self))).await;
-        let (mut answers, mut failures) = (BTreeMap::new(), Vec::new());
+        let (mut answers, mut failures, mut silent) = (BTreeMap::new(), Vec::new(), BTreeMap::new());
         for (endpoint, result) in results.into_iter().enumerate() {
             match result {
                 Ok(answer) => drop(answers.insert(endpoint, answer)),
-                Err(error) => failures.push(error),
+                Err(error) => {
+                    if let StoreError::Unavailable { why, .. } | StoreError::TimedOut { why, .. } = &error {
+                        silent.insert(endpoint, why.clone());
+                    }
+                    failures.push(error);
+                }
             }
         }
         let mut state = self.cluster.state();
@@ -197,6 +204,9 @@ impl Members {
         state.choice.update(&answers);
         let after = state.choice.cluster();
         (state.answers, state.failures) = (answers, failures);
+        let silent_before = std::mem::replace(&mut state.silent, silent.clone());
+        // One missed probe may be a pause of this process. If no member answers, the cause `etcd_silent` reports that.
+        silent.retain(|endpoint, _| silent_before.contains_key(endpoint) && !state.answers.is_empty());
         drop(state);
         let changed = before.zip(after).filter(|(before, after)| before != after);
         if let Some((before, after)) = changed {
@@ -204,6 +214,12 @@ impl Members {
             tracing::warn!(before, now, "switched to another etcd cluster");
         }
         let Some(metrics) = &self.metrics else { return };
+        for (endpoint, url) in self.endpoints.iter().enumerate() {
+            match silent.get(&endpoint) {
+                Some(why) => metrics.found.raise(Kind::EtcdMemberDown, url, why, SystemClock.now()),
+                None => metrics.found.clear(Kind::EtcdMemberDown, url),
+            }
+        }
         match self.mismatch() {
             Some(what) => metrics.found.raise(Kind::EtcdClusterMismatch, "", &what, SystemClock.now()),
             None => metrics.found.clear(Kind::EtcdClusterMismatch, ""),

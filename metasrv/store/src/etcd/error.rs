@@ -36,6 +36,10 @@ pub fn classify(operation: &'static str, error: &Error) -> StoreError {
     let message = status.message();
     match status.code() {
         Code::ResourceExhausted if message.contains("space exceeded") => StoreError::OutOfSpace,
+        // etcd's gRPC server sends this for a request far above `--max-request-bytes`.
+        Code::ResourceExhausted if message.contains("received message larger than max") => {
+            StoreError::TooLarge { what: message.to_owned() }
+        }
         Code::PermissionDenied | Code::Unauthenticated | Code::Unimplemented => {
             StoreError::Refused { operation, why }
         }

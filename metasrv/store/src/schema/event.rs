@@ -255,6 +255,16 @@ pub fn region_open_failed(node: &NodeKey, region: RegionId, why: &str) -> Stored
     StoredEvent { region_id: region.0, ..node_event(EventKind::RegionOpenFailed, node, why) }
 }
 
+/// Returns the event for a region that is held back on `node`.
+pub fn region_quarantined(node: &NodeKey, region: RegionId, why: &str) -> StoredEvent {
+    StoredEvent { region_id: region.0, ..node_event(EventKind::RegionQuarantined, node, why) }
+}
+
+/// Returns the event for an operator's retry of a quarantined region.
+pub fn region_retried(node: &NodeKey, region: RegionId, why: &str) -> StoredEvent {
+    StoredEvent { region_id: region.0, ..node_event(EventKind::RegionRetried, node, why) }
+}
+
 /// Returns the event for a datanode's report that it reloaded `regions`, because its storage lost commits.
 pub fn storage_rewound(node: &NodeKey, regions: &[u64]) -> StoredEvent {
     const MAX_NAMED_REGIONS: usize = 16;

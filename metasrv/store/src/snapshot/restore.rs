@@ -229,7 +229,7 @@ impl Restore<'_> {
         let of = batches.len();
         for (done, batch) in batches.into_iter().enumerate() {
             (self.progress)(Progress::Writing { done, of });
-            self.commit(mark.revision, batch).await.0?;
+            self.commit_in_parts(mark.revision, &batch).await?;
         }
         (self.progress)(Progress::Verifying);
         self.verify(&target).await?;
@@ -385,6 +385,22 @@ impl Restore<'_> {
                 Err(error) => return (Err(error.into()), was_lost),
             }
         }
+    }
+
+    /// Commits independent changes, in smaller transactions if etcd has lower limits than its defaults.
+    async fn commit_in_parts(&self, mark: i64, mut changes: &[Change]) -> Result<(), RestoreError> {
+        let mut limit = changes.len();
+        while !changes.is_empty() {
+            let (part, rest) = changes.split_at(limit.min(changes.len()));
+            match self.commit(mark, part.to_vec()).await.0 {
+                Ok(_) => changes = rest,
+                Err(RestoreError::Store(StoreError::TooLarge { .. })) if part.len() > 1 => {
+                    limit = part.len() / 2
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     async fn verify(&self, target: &Target) -> Result<(), RestoreError> {

@@ -15,10 +15,11 @@ use metasrv_core::backoff::Backoff;
 use metasrv_core::guard::{Rule, carried};
 use metasrv_core::id::Fence;
 use metasrv_core::lease::LeadershipLease;
-use metasrv_core::time::Clock;
+use metasrv_core::time::{BootTime, Clock};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{Change, Compare, Outcome, Record, Store, StoreError, Txn};
+use super::{Change, Compare, MAX_CHANGES, Outcome, Record, Store, StoreError, Txn};
 
 /// Backoff between attempts of a write, so that writers do not flood an unresponsive store.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
@@ -27,6 +28,12 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_
 /// reports that instead. In embedded mode the lease never expires, so this timeout ends writes whose callers
 /// have given up.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Lower bound of [`FencedStore::max_changes`]. The smallest batch of any writer fits.
+const MIN_CHANGES: usize = 3;
+
+/// Time for which batches stay smaller after the store has refused one. Its limits may have been raised by then.
+const SMALL_BATCH_TIME: Duration = Duration::from_secs(600);
 
 /// A change that applies only if its record is still at the expected revision.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -66,6 +73,8 @@ pub struct FencedStore {
     clock: Arc<dyn Clock>,
     /// Notified when a write fails because the election key is gone.
     lost: Arc<Notify>,
+    /// The lowered limit of changes in a transaction, and the time until which it applies.
+    lowered: Arc<Mutex<(usize, BootTime)>>,
 }
 
 impl FencedStore {
@@ -76,7 +85,14 @@ impl FencedStore {
         lease: Arc<LeadershipLease>,
         clock: Arc<dyn Clock>,
     ) -> FencedStore {
-        FencedStore { store, fence, lease, clock, lost: Arc::new(Notify::new()) }
+        FencedStore { store, fence, lease, clock, lost: Arc::new(Notify::new()), lowered: Arc::default() }
+    }
+
+    /// Returns the number of changes that a batch may have. Each transaction that the store refuses as too large
+    /// lowers it to half of that transaction.
+    pub fn max_changes(&self) -> usize {
+        let (limit, until) = *self.lowered.lock();
+        if self.clock.now() < until { limit } else { MAX_CHANGES }
     }
 
     /// Returns the underlying store, for reads.
@@ -126,6 +142,11 @@ impl FencedStore {
                 // An earlier attempt may still be applied, so retry until the fence or the records show the
                 // outcome.
                 Err(error) if unanswered && error.is_retryable() => {}
+                Err(error @ StoreError::TooLarge { .. }) if writes.len() > MIN_CHANGES => {
+                    let limit = self.max_changes().min(writes.len() / 2).max(MIN_CHANGES);
+                    *self.lowered.lock() = (limit, self.clock.now() + SMALL_BATCH_TIME);
+                    return Err(CommitError::Refused(error));
+                }
                 Err(error) => return Err(CommitError::Refused(error)),
             }
             let jitter = pause.mul_f64(rand::random_range(0.5..1.0));

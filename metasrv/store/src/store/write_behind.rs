@@ -210,7 +210,8 @@ async fn run_writer(
                 WriterAction::Linger(may_begin_at.saturating_duration_since(now))
             } else {
                 may_begin_at = now + MIN_BATCH_INTERVAL;
-                let batch = state.backlog.next_batch();
+                let mut batch = state.backlog.next_batch();
+                state.backlog.put_back(batch.split_off(fenced.max_changes().min(batch.len())));
                 state.in_flight = batch.len();
                 WriterAction::Write(batch)
             }
@@ -251,7 +252,7 @@ async fn write_batch(
         })
         .collect();
     let result = fenced.commit(writes).await;
-    let pause = handle_result(shared, revisions, batch, result);
+    let pause = handle_result(shared, revisions, (batch, fenced.max_changes()), result);
     if !pause.is_zero() {
         tokio::time::sleep(pause).await;
     }
@@ -261,7 +262,7 @@ async fn write_batch(
 fn handle_result(
     shared: &WriteBehindInner,
     revisions: &mut HashMap<String, i64>,
-    batch: Vec<Item>,
+    (batch, max_changes): (Vec<Item>, usize),
     result: Result<i64, CommitError>,
 ) -> Duration {
     let count = |outcome: &str| shared.metrics.write_behind_transactions.with_label_values(&[outcome]).inc();
@@ -293,7 +294,7 @@ fn handle_result(
             state.backlog.put_back(batch);
             Duration::ZERO
         }
-        Err(CommitError::Refused(error)) if error.is_retryable() => {
+        Err(CommitError::Refused(error)) if error.is_retryable() || batch.len() > max_changes => {
             count("refused");
             if error == StoreError::OutOfSpace {
                 shared.metrics.store_out_of_space.set(1);

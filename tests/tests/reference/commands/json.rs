@@ -38,6 +38,7 @@ const OUTPUTS: &[(&[&str], Shape, &str)] = &[
     (&["region set"], Shape::One, "ctl/src/followers.rs SetRow"),
     (&["region migrate"], Shape::One, "ctl/src/region/change.rs MigrationRow"),
     (&["region unpin"], Shape::List, "ctl/src/region/pin.rs UnpinRow"),
+    (&["region retry"], Shape::List, "ctl/src/region/retry.rs RetryRow"),
     (&["region drop"], Shape::One, "ctl/src/region/change.rs DropRow"),
     (&["region accept-loss"], Shape::List, "ctl/src/region/loss.rs LossRow"),
     (&["why region"], Shape::One, "report/src/region.rs RegionExplanation"),
@@ -360,7 +361,7 @@ async fn real_output_has_exactly_the_documented_fields() {
         wait --for healthy; wait --for leader; status; doctor; top --once; member list; leader show; node list; \
         node show 1; plan drain 1; node cordon 1; node uncordon 1; node restarting 1 --cancel; region list; \
         region show 1; region set 1 --followers 0; why region 1; history region 1; history region --at 0s 1; \
-        region migrate 1 --wait; wait --for idle; region unpin 1; events; keyspace list; keyspace show names; \
+        region migrate 1 --wait; wait --for idle; region unpin 1; region retry 1; events; keyspace list; keyspace show names; \
         keyspace locate names ada; keyspace set names --weight 50; keyspace split names --at s --wait; \
         keyspace advise; route list; balance show; balance off; rebalance --dry-run; failover show; \
         failover pause --for 1m; failover resume; maintenance off; fencing show; log-level; fsck; \

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use metasrv_base::conditions::Kind;
 use metasrv_base::format::{format_count, format_duration};
 use metasrv_core::detector::Health;
 use metasrv_core::health_verdict::{CauseCode, Contact};
@@ -14,6 +15,7 @@ use metasrv_proto::admin::Cause;
 use super::faults::{Absence, Fault, FaultKind};
 use super::holds::failover_holds;
 use super::impairment;
+use super::quarantine::QuarantinedRegions;
 use super::targets::{Source, TargetSearch};
 use super::wording::{describe_node, format_actor, name_nodes};
 use crate::context::Context;
@@ -47,6 +49,7 @@ pub fn for_regions(
         is_held: false,
         faults: Vec::new(),
         targets: TargetSearch::default(),
+        quarantined: QuarantinedRegions::default(),
     };
     for (key, region) in regions {
         diagnosis.targets.load(cx, key.cluster, now);
@@ -54,10 +57,11 @@ pub fn for_regions(
             diagnosis.examine(&key, &node, region);
         }
     }
-    let Diagnosis { mut faults, holds, is_held, targets, .. } = diagnosis;
+    let Diagnosis { mut faults, holds, is_held, targets, quarantined, .. } = diagnosis;
     faults.sort_by_key(|fault| matches!(fault.kind, FaultKind::EvacuationHeld { .. }));
     let holds = holds.into_iter().filter(|_| is_held);
-    faults.into_iter().map(Fault::into_cause).chain(holds).chain(targets.into_causes()).collect()
+    let faults = quarantined.into_cause(now).into_iter().chain(faults.into_iter().map(Fault::into_cause));
+    faults.chain(holds).chain(targets.into_causes()).collect()
 }
 
 /// The findings of one diagnosis so far.
@@ -73,15 +77,20 @@ struct Diagnosis<'a> {
     is_held: bool,
     faults: Vec<Fault>,
     targets: TargetSearch,
+    quarantined: QuarantinedRegions,
 }
 
 impl Diagnosis<'_> {
     fn examine(&mut self, key: &NodeKey, node: &Node, region: RegionId) {
         let (cx, now) = (self.cx, self.now);
+        let regions = self.in_scope(region, node.failures.keys().copied());
+        self.quarantined.collect(&cx.leader, node, regions, now);
         let fault = if cx.leader.contact(node, now) != Contact::Heard {
             self.restart(key, node, region).unwrap_or_else(|| self.absence(key, node, region))
         } else if node.regions.get(&region).is_some_and(|route| route.awaits_recovery()) {
             restore_fault(cx, key, region)
+        } else if self.quarantined.contains(region) && !node.is_in_doubt(region) {
+            return;
         } else if let Some(fault) =
             impairment::fault(cx, (key, node), region, self.holds_exited, &self.targets, now)
         {
@@ -153,7 +162,8 @@ impl Diagnosis<'_> {
         } else {
             let is_held = self.holds_apply(node.is_dead());
             self.is_held |= is_held;
-            let can_store = leader.metrics().store_out_of_space.get() == 0;
+            let can_store = leader.metrics().store_out_of_space.get() == 0
+                && !leader.metrics().found.has(Kind::FailoverRejected, "", now);
             let regions = self.in_scope(region, node.regions.keys().copied());
             let moves = self.targets.check(cx, (key, node), regions, Source::Absent) && !is_held && can_store;
             let waited_for = if is_lost || node.is_dead() { silence } else { leader.timing().region_lease };
@@ -211,7 +221,7 @@ impl Diagnosis<'_> {
             let copy = if node.storage_info.copy_of.is_empty() { "" } else { ", which is a copy" };
             let why = format!("the data is in {needed}, but the datanode has {own}{copy}");
             (FaultKind::LacksData { moves }, why, None)
-        } else if let Some(from) = node.taken_over.get(&region) {
+        } else if let Some(from) = node.taken_over.get(&region).filter(|from| *from != key) {
             return Fault {
                 left: Some(Duration::ZERO),
                 ..Fault::new(FaultKind::FailingOver, from, String::new())

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | a procedure has claimed the region | the procedure, its source and target, and its state |
 //! | the region is being failed over | the lost datanode |
+//! | the region is quarantined | the reason, and the next retry |
 //! | its datanode is lost, or its process has ended | the reason why failover waits: [`BlockReason`] |
 //! | its datanode holds a lease | the time of the last renewal |
 //! | its datanode holds no lease | whether an open was sent, and any announced restart |
@@ -128,6 +129,11 @@ fn verdict(
     }
     if cx.claims.has(ProcedureKind::Range, region) {
         return "the region is being split, merged or unpinned".to_owned();
+    }
+    let quarantined =
+        cx.leader.nodes().get(node).and_then(|entry| cx.leader.quarantined(&entry, region, now));
+    if let Some(quarantined) = quarantined {
+        return format!("the region is quarantined on {name}, because {}", quarantined.describe(now));
     }
     if let Some(waits) = describe_failover(cx, region, node, candidates, groups, now) {
         return waits;

@@ -65,9 +65,13 @@ pub enum FaultKind {
         moves: bool,
     },
     WritesStuck,
+    RequestsFail {
+        moves: bool,
+    },
     PortUnreachable {
         moves: bool,
     },
+    CertificateRejected,
     ChecksFail {
         moves: bool,
     },
@@ -158,7 +162,8 @@ impl Fault {
                 CauseCode::OpenFailed
             }
             FaultKind::WritesStuck => CauseCode::WritesStuck,
-            FaultKind::PortUnreachable { .. } => CauseCode::PortUnreachable,
+            FaultKind::RequestsFail { .. } => CauseCode::RequestsFail,
+            FaultKind::PortUnreachable { .. } | FaultKind::CertificateRejected => CauseCode::PortUnreachable,
             FaultKind::ChecksFail { .. } => CauseCode::NodeImpaired,
             FaultKind::EvacuationHeld { .. } => CauseCode::EvacuationHeld,
             FaultKind::StorageDown { .. } => CauseCode::StorageDown,
@@ -209,6 +214,8 @@ impl Fault {
             FaultKind::StorageBehind => shared("have an older storage than the metadata"),
             FaultKind::LacksData { .. } => shared("lack the data of their regions"),
             FaultKind::WritesStuck => shared("have stuck writes"),
+            FaultKind::RequestsFail { .. } => shared("fail clients' requests"),
+            FaultKind::CertificateRejected => shared("have invalid certificates"),
             FaultKind::PortUnreachable { .. } => shared("accept no connections"),
             FaultKind::ChecksFail { .. } => shared("fail their storage checks"),
             FaultKind::EvacuationHeld { .. } => format!("the regions of {names} are not moved: {example}"),
@@ -274,9 +281,16 @@ impl Fault {
             (FaultKind::WritesStuck, _) => {
                 manual(format!("Check the storage and the log of {names}. If the writes stay stuck, {stop}."))
             }
-            (FaultKind::PortUnreachable { moves: true } | FaultKind::ChecksFail { moves: true }, _) => {
+            (FaultKind::PortUnreachable { moves: true } | FaultKind::ChecksFail { moves: true } | FaultKind::RequestsFail { moves: true }, _) => {
                 manual(format!("The regions are moving to other datanodes. To restore capacity, repair {names}."))
             }
+            (FaultKind::RequestsFail { .. }, _) => {
+                manual(format!("Fix the quoted error. If only {names} {} it, {stop}.", self.inflect("has", "have")))
+            }
+            (FaultKind::CertificateRejected, _) => manual(format!(
+                "Replace the certificate of {names} with a current one for {its} advertised host (docs/deploy/security.md). \
+                 No restart is needed."
+            )),
             (FaultKind::PortUnreachable { .. }, _) => manual(format!(
                 "Make {names} reachable at {its} advertised address: check the listener, proxies and firewalls. \
                  If that is not possible, {stop}."

@@ -31,20 +31,37 @@ pub fn fault(
         lasted: Some(now.since(since)),
         ..Fault::new(kind, key, format!("{} {what}", describe_node(key, node)))
     };
-    let Some(fault) = vitals.fault() else {
-        let since = node.write_health.stuck_since;
-        let is_stuck =
-            node.is_in_doubt(region) || (node.stuck_regions() > 0 && node.failure(region).is_none());
+    let health = &node.write_health;
+    let failing_requests = |moves| {
         let what = format!(
-            "has stuck writes in {}, such as region {region}: none has completed for {}",
-            format_count(node.stuck_regions(), "region"),
-            format_duration(now.since(since)),
+            "has failed requests to {} for {}, such as region {}: {}",
+            format_count(node.failing_regions(), "region"),
+            format_duration(now.since(health.failing.since)),
+            health.failing.listed_on(node).next().unwrap_or(region),
+            health.request_error,
         );
-        return is_stuck.then(|| of_node(FaultKind::WritesStuck, what, since));
+        of_node(FaultKind::RequestsFail { moves }, what, health.failing.since)
+    };
+    let Some(fault) = vitals.fault() else {
+        let is_open = node.failure(region).is_none();
+        if health.stuck.contains(region) || (node.stuck_regions() > 0 && is_open) {
+            let what = format!(
+                "has stuck writes in {}, such as region {region}: none has completed for {}",
+                format_count(node.stuck_regions(), "region"),
+                format_duration(now.since(health.stuck.since)),
+            );
+            return Some(of_node(FaultKind::WritesStuck, what, health.stuck.since));
+        }
+        return (node.failing_regions() > 0 && is_open).then(|| failing_requests(false));
     };
     let moves = !is_held && may_leave(cx, key) && !cx.impairment.stranded.contains(key);
     let lasted = format_duration(now.since(fault.since));
-    Some(if fault.is_port {
+    Some(if fault.is_requests {
+        failing_requests(moves)
+    } else if fault.is_port && !health.certificate_error.is_empty() {
+        let what = format!("has presented an invalid certificate for {lasted}: {}", health.certificate_error);
+        of_node(FaultKind::CertificateRejected, what, fault.since)
+    } else if fault.is_port {
         let what = format!("sends heartbeats, but its port has accepted no connection for {lasted}");
         of_node(FaultKind::PortUnreachable { moves }, what, fault.since)
     } else {

@@ -6,5 +6,6 @@ pub mod explain;
 mod faults;
 pub mod holds;
 mod impairment;
+mod quarantine;
 mod targets;
 mod wording;

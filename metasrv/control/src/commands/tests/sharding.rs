@@ -221,10 +221,10 @@ async fn sharding_stands_still_beside_everything_else() {
     assert_eq!(begun, 0);
 }
 
-/// Checks that sharding pauses while the load is negligible, and while the regions of a lost datanode have no
+/// Checks that sharding pauses while the load is negligible, and not because the regions of a lost datanode have no
 /// target.
 #[tokio::test(start_paused = true)]
-async fn sharding_waits_for_failovers_and_for_load() {
+async fn sharding_waits_for_load_but_not_for_an_impossible_failover() {
     let world = World::new(2, 0).await;
     world.keyspace(Some(4), &[], AutoSharding::On).await;
     world.serve(WARM_UP_SECS + 30, [1, 2]).await;
@@ -232,7 +232,7 @@ async fn sharding_waits_for_failovers_and_for_load() {
     world.cordon(1, true).await.unwrap();
     world.set_failover(Some(Order::ResumeMs(600_000))).await.unwrap();
     world.serve(45, [1]).await;
-    world.assert_paused("regions are being failed over").await;
+    world.assert_paused("splits by load and merges need at least").await;
     let off = ConfigureKeyspaceRequest {
         name: "orders".to_owned(),
         auto: Some(AutoSharding::Off.into()),

@@ -4,7 +4,9 @@
 //! heartbeats, execute migrations, and report storage checks as the SDK does.
 
 mod balance;
+mod capacity;
 mod followers;
 mod impairment;
 mod machine;
+mod quarantine;
 mod world;

@@ -48,7 +48,9 @@ impl Instructor {
                     // The pass may be outdated. An instruction to follow would also end a migration's candidate.
                     let is_current =
                         !moving.contains(&region) && cx.leader.placements().lists(region, &node) != closes;
-                    is_current && !sent.contains_key(&(target.region_id, target.epoch, closes))
+                    is_current
+                        && !sent.contains_key(&(target.region_id, target.epoch, closes))
+                        && (closes || cx.leader.may_follow(&node, region))
                 };
                 let due: Vec<RegionTarget> = targets.into_iter().filter(is_due).take(MAX_TARGETS).collect();
                 sent.extend(due.iter().map(|target| ((target.region_id, target.epoch, closes), now)));

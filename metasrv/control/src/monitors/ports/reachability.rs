@@ -1,30 +1,37 @@
 //! Probes the advertised port of every datanode that sends heartbeats, to find addresses that clients cannot reach.
 //!
-//! A port that never worked is only reported, because a firewall may block the leader alone. A port that has
-//! worked and then fails five probes makes its datanode impaired ([`metasrv_core::impairment`]).
+//! A probe connects as a client would, and verifies the certificate of a port with TLS. Five failed probes make a
+//! datanode impaired, unless a firewall may block the leader alone ([`PortSurvey`]).
 //!
 //! A datanode that has stopped is probed twice more. If its port is still open, a proxy is in front of it, and
 //! no probe can detect its crash. That result is only shown to operators.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use metasrv_base::conditions::Kind;
 use metasrv_base::event_kind::EventKind;
 use metasrv_core::detector::Health;
 use metasrv_core::health_verdict::Contact;
-use metasrv_core::id::{Incarnation, NodeKey, Role};
-use metasrv_core::impairment::DECISIVE_RUN;
+use metasrv_core::id::{ClusterId, Incarnation, NodeKey, Role};
+use metasrv_core::impairment::{DECISIVE_RUN, PortSurvey};
 use metasrv_core::time::BootTime;
 use metasrv_store::schema::event::node_event;
 
-use super::{IDLE_PROBE_INTERVAL, MAX_PROBES, ProbeOutcome, has_stream, probe_within_timeout};
+use super::{MAX_PROBES, PROBE_TIMEOUT, Probe, ProbeOutcome, has_stream, probe_within};
 use crate::context::Context;
 use crate::context::tasks::Tasks;
 use metasrv_leader::Node;
 
 /// Interval between searches for due probes. With [`MAX_PROBES`], it limits the rate to 128 probes per second,
-/// so a fleet of more than 1,280 datanodes is probed less often.
+/// so a fleet of more than 640 datanodes is probed less often.
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Interval between probes of a port that works. A dead port is then in the verdict within 15 s.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Time limit of a probe of a datanode that sends heartbeats. A busy process must not fail it.
+const SERVING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Interval between probes after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,6 +40,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub struct ReachabilityProber {
     next_scan: BootTime,
+    /// The ports of each cluster at the last scan.
+    surveys: BTreeMap<ClusterId, PortSurvey>,
     tasks: Tasks<ProbeResult>,
 }
 
@@ -48,25 +57,31 @@ struct ProbeResult {
     began: BootTime,
     /// Whether the datanode was sending heartbeats when the probe began.
     was_serving: bool,
-    outcome: ProbeOutcome,
-    timed_out: bool,
+    probe: Probe,
 }
 
 impl ReachabilityProber {
-    /// Applies the results of finished probes, and starts those that are due. A probe ends before the next scan.
+    /// Applies the results of finished probes, and starts those that are due.
     pub fn tick(&mut self, cx: &Context, now: BootTime) {
         for result in self.tasks.take_results() {
-            apply(cx, result, now);
+            let survey = self.surveys.entry(result.target.node.cluster).or_default();
+            apply(cx, result, survey, now);
         }
         if now < self.next_scan {
             return;
         }
         self.next_scan = now + SCAN_INTERVAL;
+        self.surveys.clear();
         let datanodes = cx.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode);
-        let due = datanodes.filter(|entry| match has_stream(entry) {
-            true => entry.write_health.next_probe_at <= now && is_serving(cx, entry, now),
-            false => {
-                entry.port_evidence.needs_absence_probe(entry.holder.current()) && has_stopped(cx, entry, now)
+        let due = datanodes.filter(|entry| {
+            let survey = self.surveys.entry(entry.key().cluster).or_default();
+            survey.add(&entry.write_health.vitals, has_stream(entry), now);
+            match has_stream(entry) {
+                true => entry.write_health.next_probe_at <= now && is_serving(cx, entry, now),
+                false => {
+                    entry.port_evidence.needs_absence_probe(entry.holder.current())
+                        && has_stopped(cx, entry, now)
+                }
             }
         });
         // Ports that have begun to fail go first, and then those that have waited longest.
@@ -77,13 +92,14 @@ impl ReachabilityProber {
             let Some(mut entry) = cx.leader.nodes().get_mut(&node) else { continue };
             let was_serving = has_stream(&entry);
             // A datanode that returns is probed at once, which revokes the result of a false absence.
-            entry.write_health.next_probe_at = if was_serving { now + IDLE_PROBE_INTERVAL } else { now };
+            entry.write_health.next_probe_at = if was_serving { now + PROBE_INTERVAL } else { now };
             let target = Target { node, process: entry.holder.current(), addr: entry.addr.clone() };
             let peers = cx.peers.clone();
             self.tasks.spawn(&cx.leader, async move {
-                let result = probe_within_timeout(&peers, &target.addr).await;
-                let (Ok(outcome) | Err(outcome)) = result;
-                ProbeResult { target, began: now, was_serving, outcome, timed_out: result.is_err() }
+                // The probe of a stopped datanode must end before the next scan, which would repeat it.
+                let limit = if was_serving { SERVING_TIMEOUT } else { PROBE_TIMEOUT };
+                let probe = probe_within(&peers, &target.addr, limit).await;
+                ProbeResult { target, began: now, was_serving, probe }
             });
         }
     }
@@ -100,15 +116,15 @@ fn has_stopped(cx: &Context, node: &Node, now: BootTime) -> bool {
     !has_stream(node) && !matches!(nodes.health(node, &nodes.silence_clock(), now), Health::Alive)
 }
 
-/// Returns whether the port is probed every second: it fails, and has either worked before or just begun to fail.
+/// Returns whether the port is probed every second: it fails, and that either counts or has just begun.
 fn is_retried(node: &Node) -> bool {
     let vitals = &node.write_health.vitals;
-    vitals.probes().failed && (vitals.port_has_worked() || vitals.probes().count < DECISIVE_RUN)
+    vitals.probes().failed && (vitals.is_failing() || vitals.probes().count < DECISIVE_RUN)
 }
 
-fn apply(cx: &Context, result: ProbeResult, now: BootTime) {
-    let ProbeResult { target: Target { node, process, addr }, began, was_serving, outcome, timed_out } =
-        result;
+fn apply(cx: &Context, result: ProbeResult, survey: &mut PortSurvey, now: BootTime) {
+    let ProbeResult { target: Target { node, process, addr }, began, was_serving, probe } = result;
+    let Probe { outcome, timed_out, is_verified, expiry, tls_error } = probe;
     let leader = &cx.leader;
     let Some(mut entry) = leader.nodes().get_mut(&node) else { return };
     if entry.holder.current() != process || entry.addr != addr {
@@ -130,17 +146,35 @@ fn apply(cx: &Context, result: ProbeResult, now: BootTime) {
         evidence.responds = evidence.responds.max(Some(outcome == ProbeOutcome::Responded));
     }
     let was_unreachable = entry.write_health.is_port_unreachable();
-    entry.write_health.vitals.record_probe(failed, began);
+    let expects_tls = entry.port_has_tls && cx.peers.tls().is_some();
+    let health = &mut *entry.write_health;
+    let failed = failed || (!is_verified && (expects_tls || health.has_verified_port));
+    health.has_verified_port |= is_verified;
+    health.certificate_error = tls_error.filter(|_| failed).unwrap_or_default();
+    let is_rejected = !health.certificate_error.is_empty();
+    health.vitals.record_probe(failed, began);
+    survey.add(&health.vitals, true, now);
+    health.vitals.judge_port(*survey, is_rejected, now);
     if is_retried(&entry) {
         entry.write_health.next_probe_at = began + RETRY_INTERVAL;
     }
     if entry.write_health.vitals.is_failing() {
         leader.nodes().request_health_review();
     }
-    let is_unreachable = entry.write_health.is_port_unreachable();
+    let is_unreachable =
+        entry.write_health.is_port_unreachable() && (is_rejected || !survey.shows_firewall());
+    let failure = if is_unreachable { entry.describe_port_failure() } else { String::new() };
     drop(entry);
+    if expiry.is_some() {
+        leader.metrics().found.check_expiry(&node.to_string(), expiry, now);
+    }
     if is_unreachable {
-        let what = format!("the datanode sends heartbeats, but the leader cannot connect to {addr}");
+        let doubt = if is_rejected || survey.reaches_a_port {
+            ""
+        } else {
+            ". It reaches no other datanode either, so it cannot tell whether clients do"
+        };
+        let what = format!("the datanode sends heartbeats, but {failure}{doubt}");
         leader.raise_condition(Kind::PortUnreachable, &node.to_string(), &what, now);
         if !was_unreachable {
             leader.writer().queue_rate_limited(node_event(EventKind::PortUnreachable, &node, &what), now);

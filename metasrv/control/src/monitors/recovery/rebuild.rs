@@ -26,7 +26,6 @@ use metasrv_store::schema::event;
 use metasrv_store::schema::record::Versioned;
 use metasrv_store::schema::region::{Region, RouteAttributes, SharedAttributes};
 use metasrv_store::snapshot::floors::{epoch_floor, region_id_floor};
-use metasrv_store::store::MAX_CHANGES;
 use metasrv_store::store::fenced::CommitError;
 
 use super::access::{StorageStates, storage_states};
@@ -289,7 +288,7 @@ async fn mark(
             content.listing.keys().filter(|id| wanted.contains(id) && !reroute::is_routed(leader, **id));
         let ids: Vec<RegionId> = ids.copied().collect();
         let route = Region::new(epoch, 0, wall_clock_ms(), Arc::new(RouteAttributes::new(REASON, "")));
-        for batch in ids.chunks(MAX_CHANGES - 1) {
+        for batch in ids.chunks(leader.writer().batch_size()) {
             let nodes = choose_nodes(leader, states, &content.id, "", batch.len());
             let edit = |(node, region): (NodeKey, &RegionId)| RouteEdit {
                 node,

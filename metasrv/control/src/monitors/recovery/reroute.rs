@@ -8,7 +8,6 @@ use metasrv_leader::{Leader, Node, RelocateError, RouteEdit};
 use metasrv_proto::admin::RecoveryRecord;
 use metasrv_store::schema::event;
 use metasrv_store::schema::region::{Region, SharedAttributes};
-use metasrv_store::store::MAX_CHANGES;
 
 use super::access::StorageStates;
 
@@ -39,7 +38,7 @@ async fn change_routes(
         }
     }
     edits.sort_by_key(|edit| edit.region);
-    for batch in edits.chunks(MAX_CHANGES - 1) {
+    for batch in edits.chunks(leader.writer().batch_size()) {
         let event = |edit: &RouteEdit| {
             Some(event::region_recovered(&edit.node, edit.region, edit.route.as_ref()?.epoch, why))
         };

@@ -12,7 +12,6 @@ use metasrv_core::served::Served;
 use metasrv_proto::admin::{KeyRange, RegionPart, StoredEvent};
 use metasrv_store::schema::event;
 use metasrv_store::schema::region::{Region, SharedAttributes};
-use metasrv_store::store::MAX_CHANGES;
 
 use super::plan::{describe_range, ranges};
 use super::reroute::ANY_EPOCH;
@@ -152,8 +151,8 @@ async fn reshape_keyspace(
             };
         to.insert(span.start.clone(), region);
     }
-    // A step changes at most two routes, and one change of each transaction is the history's.
-    for batch in steps(&from, &to).chunks((MAX_CHANGES - 1) / 2) {
+    // A step changes at most two routes.
+    for batch in steps(&from, &to).chunks(leader.writer().batch_size() / 2) {
         commit_steps(leader, &mut division, batch, reshaped.next_epoch()).await?;
     }
     for Part { span, owner, .. } in parts {
@@ -296,7 +295,7 @@ pub async fn release(
     mut routes: Vec<MarkedRoute>,
     epoch: Epoch,
 ) -> Result<(), RelocateError> {
-    for batch in routes.chunks_mut(MAX_CHANGES - 1) {
+    for batch in routes.chunks_mut(leader.writer().batch_size()) {
         let (mut edits, mut events) = (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()));
         let mut by_node: BTreeMap<NodeKey, Vec<Reported>> = BTreeMap::new();
         for route in batch {

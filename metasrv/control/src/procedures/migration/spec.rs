@@ -10,6 +10,7 @@
 //! | its datanode is lost, cannot lead it, or is being evacuated | failover moves it |
 //! | a datanode does not support instructions | it could not be stopped |
 //! | placement excludes the target, or the region is there already | |
+//! | the target keeps dying while it loads the region | the copy is quarantined |
 //! | no higher epoch is left | the target needs one |
 //! | the limits are reached | each migration costs its datanodes an open, a flush and a catch-up |
 
@@ -79,6 +80,11 @@ impl Action for MigrationSpec {
         let process = instructable_process(cx, &from, now)?;
         let to = resolve_target(cx, &from, region, self.to, now)?;
         instructable_process(cx, &NodeKey { id: to, ..from }, now)?;
+        if leader.is_copy_quarantined(&NodeKey { id: to, ..from }, region) {
+            return Err(ControlError::Refused(format!(
+                "datanode {to} keeps dying while it loads region {region}. To try again, run `metactl region retry {region}`"
+            )));
+        }
         let migration = Migration {
             id: ProcedureId(leader.writer().new_id()),
             region,

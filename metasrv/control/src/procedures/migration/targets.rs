@@ -16,7 +16,6 @@ use metasrv_leader::no_candidate_reason;
 pub struct TargetChooser<'a> {
     cx: &'a Context,
     from: NodeKey,
-    candidates: &'a [Candidate],
     placer: Placer<'a>,
     /// Region counts by datanode for each group that has been needed so far.
     groups: BTreeMap<String, Group>,
@@ -29,7 +28,7 @@ impl<'a> TargetChooser<'a> {
     /// cluster.
     pub fn new(cx: &'a Context, from: NodeKey, candidates: &'a [Candidate]) -> TargetChooser<'a> {
         let (placer, successors) = (Placer::new(candidates), Successors::default());
-        TargetChooser { cx, from, candidates, placer, groups: BTreeMap::new(), successors }
+        TargetChooser { cx, from, placer, groups: BTreeMap::new(), successors }
     }
 
     /// Returns the target datanode for one region: one of its followers, if one is eligible.
@@ -55,7 +54,9 @@ impl<'a> TargetChooser<'a> {
                 follower.or_else(|| placer.place_in_group(group, Some(from.id), needs))
             }
         };
-        chosen.ok_or_else(|| no_candidate_reason(self.candidates, from.cluster, Some(from.id), needs))
+        chosen.ok_or_else(|| {
+            no_candidate_reason(&self.placer.filled_candidates(), from.cluster, Some(from.id), needs)
+        })
     }
 }
 

@@ -24,14 +24,12 @@ pub enum Absence {
     Excluded(Exclusion),
     /// The datanode is not connected, or is shutting down.
     Disconnected,
-    /// A storage check has failed, or writes are stuck.
+    /// A storage check or a probe has failed, or writes are stuck.
     Failing,
     /// The datanode's program does not support instructions.
     NoInstructions,
     /// The datanode's balance delay ends at this time.
     Delayed(BootTime),
-    /// The leader reaches the ports of other datanodes, but not this one. Regions would become unreachable there.
-    PortUnreachable,
 }
 
 impl Absence {
@@ -40,16 +38,15 @@ impl Absence {
         match self {
             Absence::Excluded(exclusion) => exclusion.to_string(),
             Absence::Disconnected => "the datanode is disconnected or shutting down".to_owned(),
-            Absence::Failing => "the datanode has failed a storage check, or its writes are stuck".to_owned(),
+            Absence::Failing => {
+                "the datanode has failed a storage check or a port probe, or its writes are stuck".to_owned()
+            }
             Absence::NoInstructions => "the datanode does not support instructions".to_owned(),
             Absence::Delayed(until) => {
                 format!(
                     "the datanode started or was lost recently, and takes part in balancing in {}",
                     format_duration(until.since(now))
                 )
-            }
-            Absence::PortUnreachable => {
-                "the leader cannot connect to the datanode's advertised address".to_owned()
             }
         }
     }
@@ -79,7 +76,6 @@ impl Members {
         let Some(cluster) = view.clusters.get(&id) else { return members };
         members.max_moves = (view.limits.migrations / 2).saturating_sub(cluster.running_migrations);
         let new_for: Duration = view.timing.round.saturating_mul(NEW_NODE_ROUNDS);
-        let (mut unreachable, mut has_reached_a_port) = (Vec::new(), false);
         for candidate in &cluster.candidates {
             let Some(node) = view.leader.nodes().get(&NodeKey::datanode(id, candidate.node)) else {
                 continue;
@@ -104,12 +100,6 @@ impl Members {
             let absence = candidate.exclusion(None).map(Absence::Excluded).or(standstill);
             members.absent.extend(absence.map(|absence| (candidate.node, absence)));
             members.route_revisions = members.route_revisions.wrapping_add(node.regions.revision());
-            has_reached_a_port |= node.write_health.vitals.port_has_worked();
-            unreachable.extend(node.write_health.is_port_unreachable().then_some(candidate.node));
-        }
-        // If no port works, a firewall probably blocks the leader alone.
-        for node in unreachable.into_iter().filter(|_| has_reached_a_port && !is_requested) {
-            members.absent.entry(node).or_insert(Absence::PortUnreachable);
         }
         members
     }

@@ -1,7 +1,7 @@
 //! Collects the regions of one cluster as input for the planner.
 //!
 //! A datanode is locked for a few thousand regions at a time, so that its heartbeats hardly wait. A region that
-//! is being moved counts on its target.
+//! is being moved counts on its target. A quarantined region does not count at all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,6 +37,7 @@ pub struct Survey<'a> {
     other_load: Vec<u64>,
     /// For each datanode that supports followers, the regions that it follows.
     followed: Vec<Option<Vec<RegionId>>>,
+    has_quarantined_regions: bool,
 }
 
 impl<'a> Survey<'a> {
@@ -54,6 +55,7 @@ impl<'a> Survey<'a> {
             regions: Vec::with_capacity(candidates.iter().map(|candidate| candidate.regions).sum()),
             other_load: vec![0; candidates.len()],
             followed: vec![None; candidates.len()],
+            has_quarantined_regions: false,
         };
         let Some(cluster) = cluster else { return survey };
         let mut seen_moving = BTreeSet::new();
@@ -132,7 +134,7 @@ impl<'a> Survey<'a> {
 
     /// Returns whether a region cannot move for a reason that may end without a change of its route.
     pub fn has_fixed_regions(&self) -> bool {
-        self.regions.iter().any(|region| region.mobility == Mobility::Fixed)
+        self.has_quarantined_regions || self.regions.iter().any(|region| region.mobility == Mobility::Fixed)
     }
 
     /// Returns the index of a datanode in [`Survey::candidates`].
@@ -147,6 +149,12 @@ impl<'a> Survey<'a> {
     }
 
     fn add(&mut self, node: &Node, index: usize, id: RegionId, route: &Region, must_stay: bool) {
+        if node.is_quarantined(id)
+            || (node.taken_over.contains_key(&id) && self.view.leader.quarantined_failures(id).is_some())
+        {
+            self.has_quarantined_regions = true;
+            return;
+        }
         let keyspace_id = route.range().map(|range| range.keyspace_id());
         let keyspace = keyspace_id.and_then(|id| self.view.keyspaces.get(&id));
         let has_followers = node.takes_followers == Some(true) && self.view.leader.placements().contains(id);

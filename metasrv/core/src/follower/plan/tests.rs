@@ -213,3 +213,35 @@ proptest! {
         prop_assert!(fleet.regions.iter().all(|region| region.listed.len() == possible + 1));
     }
 }
+
+#[test]
+fn followers_count_against_the_limit_before_zones_are_preferred() {
+    let mut fleet = Fleet::new(5, 1, 8, 1);
+    (fleet.hosts[4].candidate.zone, fleet.hosts[4].candidate.max_regions) = ("b".to_owned(), 10);
+    assert_eq!((fleet.settle().census.warm, fleet.followers_on(5)), (40, 2));
+    fleet.hosts.iter_mut().for_each(|host| host.candidate.max_regions = 10);
+    let census = fleet.settle_after_evictions();
+    assert_eq!((census.warm, census.unplaced), (10, 30));
+}
+
+impl Fleet {
+    /// Like [`Fleet::settle`], but the first plan may take a region's last follower.
+    fn settle_after_evictions(&mut self) -> Census {
+        for (id, nodes) in plan(&self.hosts, &self.regions, &self.options).changes {
+            self.regions[id.0 as usize].listed = nodes.into_iter().map(|node| (node, WARM)).collect();
+        }
+        self.settle().census
+    }
+}
+
+#[test]
+fn an_absent_follower_does_not_replace_a_drained_one() {
+    for (nodes, stranded, list) in [(4, 0, vec![1, 4]), (3, 1, vec![1, 2, 3])] {
+        let mut fleet = Fleet::new(nodes, 1, 1, 1);
+        fleet.regions.truncate(1);
+        fleet.regions[0].listed = vec![(NodeId(1), None), (NodeId(2), WARM), (NodeId(3), None)];
+        fleet.set_presence(3, Presence::Absent);
+        (fleet.hosts[1].is_drained, fleet.hosts[1].candidate.scheduling) = (true, SchedulingState::Draining);
+        assert_eq!((fleet.settle().stranded.values().sum::<usize>(), fleet.list(0)), (stranded, list));
+    }
+}

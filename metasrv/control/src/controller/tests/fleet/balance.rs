@@ -183,7 +183,7 @@ async fn no_region_moves_to_a_datanode_that_names_no_storage_or_another_or_canno
     for (first, second, why) in [
         (unnamed.clone(), unnamed, "name no storage"),
         (Spec::default(), other, "another storage"),
-        (Spec::default(), deaf, "cannot connect"),
+        (Spec::default(), deaf, "it is impaired"),
     ] {
         let mut world = World::new(Installation::New, [first]).await;
         world.create(8, "", None).await.unwrap();

@@ -29,7 +29,7 @@ fn spec(zone: u64) -> Spec {
 
 impl World {
     /// Starts `nodes` datanodes in `zones` zones with `each` regions, and waits until each region has a warm follower.
-    async fn followed(installation: Installation, nodes: u64, zones: u64, each: usize) -> World {
+    pub(super) async fn followed(installation: Installation, nodes: u64, zones: u64, each: usize) -> World {
         let world = World::new(installation, (1..=nodes).map(|id| spec(id % zones))).await;
         world.create_keyspace(nodes as usize * each, AutoSharding::Off).await;
         world.set_followers(1).await;

@@ -12,7 +12,7 @@ use super::machine::{Spec, key};
 use super::world::{Installation, World, sleep, sources};
 
 /// Starts datanodes with 16 regions each. A new leader evacuates at once, so no test waits for the planner.
-async fn fleet(installation: Installation, specs: Vec<Spec>) -> World {
+pub(super) async fn fleet(installation: Installation, specs: Vec<Spec>) -> World {
     let regions = specs.len() * 16;
     let world = World::new(installation, specs).await;
     world.create_keyspace(regions, AutoSharding::Off).await;
@@ -20,7 +20,7 @@ async fn fleet(installation: Installation, specs: Vec<Spec>) -> World {
     world
 }
 
-async fn fenced(nodes: usize) -> World {
+pub(super) async fn fenced(nodes: usize) -> World {
     fleet(Installation::NewWithFencing, vec![Spec::default(); nodes]).await
 }
 
@@ -28,7 +28,7 @@ async fn order(world: &World, order: Order) {
     world.send(SetFailoverRequest { order: Some(order), reason: String::new() }).await.unwrap();
 }
 
-fn unhealthy(causes: &[(&str, u64)]) -> (String, Vec<(String, u64)>) {
+pub(super) fn unhealthy(causes: &[(&str, u64)]) -> (String, Vec<(String, u64)>) {
     ("unhealthy".to_owned(), causes.iter().map(|(code, node)| ((*code).to_owned(), *node)).collect())
 }
 
@@ -219,20 +219,78 @@ async fn regions_that_do_not_fit_stay_and_keep_their_leases() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_port_that_never_worked_is_reported_and_one_that_dies_is_acted_on() {
-    let mut specs = vec![Spec::default(); 5];
-    specs[0].listens = false;
-    let world = fleet(Installation::New, specs).await;
-    sleep(60).await;
+async fn a_port_that_never_worked_and_one_that_dies_lose_their_regions() {
+    let mut world = fleet(Installation::New, vec![Spec::default(); 5]).await;
+    world.kill(1);
+    world.start(1, Spec { listens: false, ..Spec::default() });
+    world.wait_until(40, |world| world.regions_of(1).is_empty()).await;
     assert!(
         world
             .condition(Kind::PortUnreachable)
             .is_some_and(|it| it.contains("datanode-1") && it.contains("h:1"))
     );
-    assert_eq!((world.counts(), world.events("port_unreachable").await.len()), (vec![16; 5], 1));
+    world.change_leader().await;
+    sleep(15).await;
     world.machine(2, |machine| machine.spec.listens = false);
     world.wait_until(40, |world| world.regions_of(2).is_empty()).await;
-    assert_eq!((sources(&world.failovers().await), world.regions_of(1).len()), (BTreeSet::from([2]), 16));
+    assert_eq!(world.regions_of(1), [], "the new leader has never reached the port either");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_has_never_reached_a_port_says_that_it_cannot_tell() {
+    let world = fleet(Installation::New, vec![Spec { listens: false, ..Spec::default() }; 3]).await;
+    sleep(60).await;
+    assert_eq!((world.status().await.0.as_str(), world.failovers().await), ("healthy", Vec::new()));
+    assert!(world.condition(Kind::PortUnreachable).is_some_and(|it| it.contains("cannot tell")));
+    let process = world.machine(1, |machine| machine.datanode.process);
+    assert_eq!(world.leader().readiness_obstacle(&key(1), process), "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn ports_that_an_earlier_leader_reached_must_stay_reachable() {
+    let mut world = fleet(Installation::New, vec![Spec::default(); 3]).await;
+    sleep(30).await;
+    (1..=3).for_each(|id| world.machine(id, |machine| machine.spec.listens = false));
+    world.change_leader().await;
+    sleep(30).await;
+    assert_eq!(world.status().await.0, "unhealthy");
+}
+
+#[tokio::test(start_paused = true)]
+async fn successful_requests_show_that_a_firewall_blocks_only_the_leader() {
+    let world = fleet(Installation::New, vec![Spec::default(); 3]).await;
+    (1..=3).for_each(|id| world.machine(id, |it| (it.spec.listens, it.has_clients) = (false, true)));
+    sleep(60).await;
+    assert_eq!((world.status().await.0.as_str(), world.failovers().await), ("healthy", Vec::new()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_process_is_ready_only_when_the_leader_reaches_its_port() {
+    let mut world = fleet(Installation::New, vec![Spec::default(); 2]).await;
+    world.start(3, Spec { listens: false, ..Spec::default() });
+    let process = world.machine(3, |machine| machine.datanode.process);
+    for _ in 0..100 {
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        assert_ne!(world.leader().readiness_obstacle(&key(3), process), "");
+    }
+    assert!(world.leader().readiness_obstacle(&key(3), process).contains("cannot connect to h:3"));
+    world.machine(3, |machine| machine.spec.listens = true);
+    world.wait_until(10, |world| world.leader().readiness_obstacle(&key(3), process).is_empty()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_requests_are_reported_in_one_region_and_impair_a_datanode_in_most() {
+    let world = fenced(3).await;
+    let regions: Vec<u64> = world.regions_of(2).iter().map(|region| region.0).collect();
+    world.machine(2, |machine| machine.failing = regions[..1].to_vec());
+    sleep(30).await;
+    assert_eq!(
+        (world.status().await, world.failovers().await),
+        (unhealthy(&[("requests_fail", 2)]), Vec::new())
+    );
+    assert!(world.condition(Kind::RequestsFail).is_some_and(|it| it.contains("too many open files")));
+    world.machine(2, |machine| machine.failing = regions);
+    world.wait_until(30, |world| world.counts() == [24, 0, 24]).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,7 +10,7 @@ use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId};
 use metasrv_core::time::{BootTime, Clock};
 use metasrv_leader::Handshake;
 use metasrv_leader::mailbox::{HeartbeatMailbox, PushedResponse};
-use metasrv_proto::admin::{FollowerSet, StorageChecks, WriteHealth};
+use metasrv_proto::admin::{FollowerSet, RegionOutcome, RequestFailures, StorageChecks, WriteHealth};
 use metasrv_proto::meta::mailbox_message::Payload;
 use metasrv_proto::meta::{MailboxMessage, NodeInfo};
 use metasrv_tls::dial::{Connection, Network};
@@ -58,6 +58,12 @@ pub(super) struct Machine {
     pub storage_state: (bool, BootTime),
     /// Regions whose writes are stuck although the storage checks pass.
     pub stuck: Vec<u64>,
+    /// Regions in which every request fails although the storage checks pass.
+    pub failing: Vec<u64>,
+    /// Whether clients' requests succeed.
+    pub has_clients: bool,
+    /// Whether the datanode sends no heartbeats, although its stream is open.
+    pub is_frozen: bool,
     /// Whether the leader has replied that the process's followers are ready.
     pub is_ready: bool,
 }
@@ -88,6 +94,14 @@ impl Machine {
             stuck_regions: stuck.len() as u64,
             stuck_region_ids: stuck,
             stuck_ms: 5_000,
+            request_failures: (!self.failing.is_empty()).then(|| RequestFailures {
+                region_ids: self.failing.clone(),
+                regions: self.failing.len() as u64,
+                regions_without_success: self.failing.len() as u64,
+                for_ms: 5_000,
+                error: "too many open files".to_owned(),
+            }),
+            requests_succeed: self.has_clients,
         }
     }
 }
@@ -99,6 +113,12 @@ pub(super) struct Machines {
     pub leading: Mutex<Option<(Arc<ActiveLeader>, Arc<HeartbeatMailbox>)>>,
     /// A region that hangs the storage of every datanode that has it open.
     pub poison: Mutex<Option<RegionId>>,
+    /// The only region that reports a size.
+    pub large: Mutex<Option<RegionId>>,
+    /// A region that no process survives in any role. [`super::world::World::supervise`] ends these processes.
+    pub oversized: Mutex<Option<RegionId>>,
+    /// Regions that fail to open on every datanode.
+    pub damaged: Mutex<Vec<RegionId>>,
     /// The load of each region, in units per second.
     pub load_of: Mutex<fn(RegionId) -> i64>,
 }
@@ -106,6 +126,26 @@ pub(super) struct Machines {
 impl Machines {
     pub fn leader(&self) -> Arc<ActiveLeader> {
         Arc::clone(&self.leading.lock().as_ref().unwrap().0)
+    }
+
+    /// Returns whether a process has begun to load the oversized region. It sends nothing from then on.
+    pub fn is_doomed(&self, Machine { datanode, .. }: &Machine) -> bool {
+        let has = |region| datanode.regions.contains_key(&region) || datanode.followers.contains_key(&region);
+        self.oversized.lock().is_some_and(has)
+    }
+
+    /// Closes the damaged regions that a datanode has just opened, and reports their failures.
+    fn refuse_damaged(&self, id: u64, datanode: &mut Datanode) -> Vec<RegionOutcome> {
+        let damaged = self.damaged.lock();
+        let refused = damaged.iter().filter(|region| datanode.regions.remove(region).is_some());
+        let outcome = |region: &RegionId| RegionOutcome {
+            region_id: region.0,
+            error: "bad checksum".to_owned(),
+            ..Default::default()
+        };
+        let outcomes: Vec<RegionOutcome> = refused.map(outcome).collect();
+        self.leader().record_open_outcomes(&key(id), datanode.process, &outcomes);
+        outcomes
     }
 
     /// Runs a datanode: executes the instructions on its stream, and sends heartbeats.
@@ -133,10 +173,15 @@ impl Machines {
         // Each instruction takes a moment, so that migrations overlap.
         tokio::time::sleep(Duration::from_millis(20)).await;
         let mut running = self.running.lock();
-        let machine = running.get_mut(&id).filter(|machine| !machine.hangs());
-        let Some(reply) = machine.and_then(|it| it.datanode.execute(&instruction, self.clock.now())) else {
+        let Some(machine) = running.get_mut(&id).filter(|it| !it.hangs() && !it.is_frozen) else { return };
+        let Some(mut reply) = machine.datanode.execute(&instruction, self.clock.now()) else { return };
+        if self.is_doomed(machine) {
             return;
-        };
+        }
+        for failure in self.refuse_damaged(id, &mut machine.datanode) {
+            reply.outcomes.retain(|outcome| outcome.region_id != failure.region_id);
+            reply.outcomes.push(failure);
+        }
         let reply = MailboxMessage {
             id: number,
             payload: Some(Payload::InstructionReply(reply)),
@@ -161,7 +206,9 @@ impl Machines {
         };
         leader.identify(&node, process, &addr, handshake, Duration::from_secs(1)).await;
         let (mut running, now) = (self.running.lock(), self.clock.now());
-        let Some(machine) = running.get_mut(&id) else { return };
+        let Some(machine) = running.get_mut(&id).filter(|it| !it.is_frozen && !self.is_doomed(it)) else {
+            return;
+        };
         let is_poisoned =
             self.poison.lock().is_some_and(|region| machine.datanode.regions.contains_key(&region));
         if machine.hangs() != (machine.is_cut_off || is_poisoned) {
@@ -175,6 +222,8 @@ impl Machines {
         leader.record_watched_reports(&node, process, &stats, now);
         if is_scheduled {
             stats.iter_mut().for_each(|stat| stat.wcus = (self.load_of.lock())(RegionId(stat.region_id)));
+            let large = stats.iter_mut().filter(|stat| Some(RegionId(stat.region_id)) == *self.large.lock());
+            large.for_each(|stat| stat.approximate_bytes = 64 << 20);
             leader.record_loads(&node, process, stats.iter().map(|stat| stat.wcus).sum(), &stats, now);
         }
         let held =
@@ -184,7 +233,10 @@ impl Machines {
         let datanode = &mut machine.datanode;
         granted.renewed.iter().for_each(|it| datanode.apply_lease(it.region, it.epoch, now + granted.lease));
         datanode.regions.retain(|region, _| !granted.closeable.contains(region));
-        granted.to_open.iter().filter(|_| !hangs).for_each(|it| datanode.open(it.region, it.epoch));
+        for target in leader.opening_targets(&node, &granted.to_open).iter().filter(|_| !hangs) {
+            datanode.open(RegionId(target.region_id), Epoch(target.epoch));
+        }
+        self.refuse_damaged(id, datanode);
         if !leader.leadership().fencing().is_relied_on() {
             for Reported { region, .. } in &granted.renewed {
                 let writers = running.values().filter(|it| it.datanode.writes(*region, now)).count();

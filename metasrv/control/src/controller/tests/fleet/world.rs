@@ -79,6 +79,9 @@ impl World {
             running: Mutex::default(),
             leading: Mutex::default(),
             poison: Mutex::default(),
+            large: Mutex::default(),
+            oversized: Mutex::default(),
+            damaged: Mutex::default(),
             load_of: Mutex::new(|_| 0),
         });
         let (pushers, processes) = (Arc::default(), BTreeMap::new());
@@ -146,6 +149,9 @@ impl World {
             is_cut_off: false,
             storage_state: (false, self.now()),
             stuck: Vec::new(),
+            failing: Vec::new(),
+            has_clients: false,
+            is_frozen: false,
             is_ready: false,
         };
         self.machines.running.lock().insert(id, machine);
@@ -161,6 +167,39 @@ impl World {
         self.machines.running.lock().remove(&id);
         self.pushers.unregister(&key(id), pusher);
         self.leader().on_disconnect(&key(id));
+    }
+
+    /// For `seconds`, kills each process that has the oversized region. Returns the number of kills.
+    pub async fn supervise(&mut self, seconds: u64, restarts: bool) -> usize {
+        let mut kills = 0;
+        for _ in 0..seconds * 10 {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            let doomed: Vec<(u64, Spec)> = {
+                let running = self.machines.running.lock();
+                running
+                    .iter()
+                    .filter(|(_, it)| self.machines.is_doomed(it))
+                    .map(|(id, it)| (*id, it.spec.clone()))
+                    .collect()
+            };
+            for (id, spec) in doomed {
+                kills += 1;
+                self.kill(id);
+                if restarts {
+                    self.start(id, spec);
+                }
+            }
+        }
+        kills
+    }
+
+    /// Returns the regions that some running process may write.
+    pub fn writable(&self) -> BTreeSet<RegionId> {
+        let (running, now) = (self.machines.running.lock(), self.now());
+        let of = |it: &Machine| {
+            Vec::from_iter(it.datanode.regions.keys().copied().filter(|id| it.datanode.writes(*id, now)))
+        };
+        running.values().flat_map(of).collect()
     }
 
     /// Stops a datanode as SIGTERM does: its regions move away first.

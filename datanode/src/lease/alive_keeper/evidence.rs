@@ -1,0 +1,42 @@
+//! The calls through which a service gives and reads the evidence of whether it can serve.
+
+use metasrv_core::id::{Epoch, RegionId};
+
+use super::RegionAliveKeeper;
+use crate::lease::requests::{RequestKind, TrackedRequest};
+use crate::lease::write_health::WriteHealth;
+
+impl RegionAliveKeeper {
+    /// Returns the results of the latest storage checks, and the regions whose requests are stuck or fail.
+    ///
+    /// Use it for a status page or metrics. Do not fail a liveness probe on it: a restart does not repair the
+    /// storage, and an outage would restart every datanode.
+    pub fn write_health(&self) -> WriteHealth {
+        self.health.snapshot()
+    }
+
+    /// Begins to track a client's request. Call this once the request is admitted, and then record its outcome.
+    ///
+    /// If a region's requests keep failing for five seconds, the cluster is unhealthy. If all reads or all writes
+    /// fail in most regions of this datanode, it is impaired.
+    pub fn track_request(&self, region: RegionId, kind: RequestKind) -> TrackedRequest<'_> {
+        self.health.requests.begin(region, kind)
+    }
+
+    /// Reports that an open region lacks part of its data, or withdraws that report with `None`.
+    ///
+    /// The region keeps serving, but the cluster is unhealthy. `metactl region accept-loss` opens the region again,
+    /// with [`OpenRequest::loss_accepted`](crate::OpenRequest::loss_accepted). The report ends with `epoch`.
+    pub fn set_damage(&self, region: RegionId, epoch: Epoch, damage: Option<String>) {
+        self.health.requests.set_damage(region, epoch, damage);
+    }
+
+    /// Returns the reason why this process has not shown yet that it can serve. Fail a readiness probe while there
+    /// is one, so that a rolling restart stops at a wrong address, certificate or mount.
+    ///
+    /// The process must pass one storage check, and the metasrv leader must reach its port, unless a firewall keeps
+    /// the leader from all ports. From then on the result stays `None`, also during an outage.
+    pub fn readiness_obstacle(&self) -> Option<String> {
+        self.health.readiness_obstacle(self.server.abilities().storage_check.is_some())
+    }
+}

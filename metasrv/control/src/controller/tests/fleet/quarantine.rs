@@ -1,0 +1,130 @@
+//! Regions that kill processes or fail everywhere. Each rule has a test that fails without it.
+
+use metasrv_base::conditions::Kind;
+use metasrv_core::id::RegionId;
+use metasrv_proto::admin::{AutoSharding, RetryRegionsRequest};
+
+use super::impairment::fenced;
+use super::machine::Spec;
+use super::world::{Installation, ROUND, World, sleep};
+
+/// Makes the first region of datanode 1 too large for any process.
+async fn oversize(world: &World) -> RegionId {
+    let region = *world.machines.large.lock().insert(world.regions_of(1)[0]);
+    sleep(3).await;
+    *world.machines.oversized.lock().insert(region)
+}
+
+async fn retry(world: &World, region: RegionId) -> Vec<u64> {
+    let request = RetryRegionsRequest { region_ids: vec![region.0], reason: String::new() };
+    world.send(request).await.unwrap().region_ids
+}
+
+async fn causes(world: &World) -> Vec<String> {
+    world.status().await.1.into_iter().map(|(code, _)| code).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_oversized_region_kills_four_processes_in_two_minutes_and_is_named() {
+    for installation in [Installation::New, Installation::NewWithFencing] {
+        let mut world = super::impairment::fleet(installation, vec![Spec::default(); 4]).await;
+        let region = oversize(&world).await;
+        let kills = world.supervise(120, true).await;
+        assert!((3..=4).contains(&kills), "{kills} kills");
+        assert_eq!((world.writable().len(), causes(&world).await), (63, vec!["quarantined".to_owned()]));
+        let condition = world.condition(Kind::RegionQuarantined).unwrap();
+        assert!(condition.starts_with(&format!("region {region}: ")), "{condition}");
+
+        *world.machines.oversized.lock() = None;
+        assert_eq!(retry(&world, region).await, [region.0]);
+        world.wait_until(5, |world| world.writable().len() == 64).await;
+        sleep(10).await;
+        assert_eq!(
+            (world.condition(Kind::RegionQuarantined), retry(&world, region).await),
+            (None, Vec::new())
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_region_that_nothing_tells_apart_is_found_by_batches() {
+    let mut world = fenced(4).await;
+    *world.machines.oversized.lock() = Some(world.regions_of(1)[0]);
+    let kills = world.supervise(120, true).await;
+    assert!(kills <= 7, "{kills} kills");
+    assert_eq!(world.writable().len(), 63);
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_a_supervisor_the_last_datanode_survives() {
+    let mut world = fenced(4).await;
+    oversize(&world).await;
+    assert_eq!(world.supervise(600, false).await, 3);
+    assert_eq!(world.writable().len(), 63);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_leader_continues_the_quarantine() {
+    let mut world = fenced(4).await;
+    oversize(&world).await;
+    world.supervise(90, true).await;
+    world.change_leader().await;
+    assert_eq!(world.supervise(60, true).await, 0);
+    assert_eq!(causes(&world).await, ["quarantined"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn followers_are_held_back_with_their_region() {
+    let mut world = World::followed(Installation::NewWithFencing, 6, 1, 4).await;
+    oversize(&world).await;
+    let kills = world.supervise(120, true).await;
+    assert!(kills <= 4, "{kills} kills");
+    assert_eq!(world.writable().len(), 23);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_that_kills_a_small_datanode_is_held_back() {
+    let mut world = World::followed(Installation::NewWithFencing, 2, 1, 1).await;
+    let (region, spec) = (world.regions_of(1)[0], world.machine(2, |machine| machine.spec.clone()));
+    let mut kills = 0;
+    for _ in 0..120 {
+        sleep(1).await;
+        if world.machine(2, |machine| machine.datanode.followers.contains_key(&region)) {
+            kills += 1;
+            world.kill(2);
+            world.start(2, spec.clone());
+        }
+    }
+    assert!(kills <= 4, "{kills} kills");
+    assert!(world.condition(Kind::RegionQuarantined).is_some_and(|it| it.contains("a copy")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn intact_regions_whose_datanodes_died_for_other_reasons_return_soon() {
+    let mut world = fenced(4).await;
+    let region = oversize(&world).await;
+    while world.events("region_quarantined").await.is_empty() {
+        world.supervise(1, true).await;
+    }
+    *world.machines.oversized.lock() = None;
+    world.wait_until(25, |world| world.writable().contains(&region) && world.writable().len() == 64).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn damaged_regions_stop_moving_and_count_against_no_datanode() {
+    let mut world = World::even(Installation::NewWithFencing, 3, AutoSharding::Off).await;
+    let damaged = world.regions_of(1)[..4].to_vec();
+    world.machines.damaged.lock().clone_from(&damaged);
+    world.kill(1);
+    world.start(1, Spec::default());
+    sleep(10 * ROUND).await;
+    assert!(causes(&world).await.iter().all(|code| code == "quarantined"), "{:?}", world.status().await);
+    let failovers = world.failovers().await.len();
+    world.assert_at_rest().await;
+    assert_eq!((world.failovers().await.len(), world.writable().len()), (failovers, 44));
+
+    world.kill(2);
+    world.wait_until(15, |world| world.writable().len() == 44).await;
+    world.machines.damaged.lock().clear();
+    world.wait_until(45, |world| world.writable().len() == 48).await;
+}

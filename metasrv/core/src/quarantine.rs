@@ -1,0 +1,379 @@
+//! Quarantine: keeps a region from carrying its fault to one datanode after another.
+//!
+//! [`Crashes`] finds the regions that kill the processes that open them, and [`Failures`] those that fail with an
+//! error on several datanodes. Both affect only availability: they delay an open or a failover.
+//!
+//! When a process dies, each region that it was loading, or had loaded within [`PROOF_TIME`], gets a *strike*. A
+//! region that survives that time on any process loses all its strikes.
+//!
+//! | strikes | consequence |
+//! | --- | --- |
+//! | 1 | None. An intact region is thus not delayed by a second failure of a datanode |
+//! | 2 or more, and the likeliest cause of the crash | The region is held for [`CRASH_BACKOFF`] |
+//! | 2 or more, but loaded while another was not | None |
+//! | 2 or more, otherwise | The region is opened in a batch of its own, after the datanode's other regions |
+//!
+//! If processes also die without the region, its strikes may be chance. The region is then *excused*: its back-off
+//! returns to the first step, at most [`MAX_EXCUSES`] times.
+
+mod failures;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+pub use failures::{FailureRecord, Failures};
+
+use crate::guard::Safeguard;
+use crate::id::NodeKey;
+use crate::time::BootTime;
+
+/// Time for which a process must survive a region that it has loaded. The kernel or a watchdog may end a process
+/// a moment after the load.
+pub const PROOF_TIME: Duration = Duration::from_secs(3);
+
+/// The delays before the retries of a held region. The last one repeats.
+pub const CRASH_BACKOFF: [Duration; 4] =
+    [Duration::from_secs(15), Duration::from_secs(120), Duration::from_secs(480), Duration::from_secs(1_800)];
+
+/// Number of times that one region is excused. Each can cost one more process.
+pub const MAX_EXCUSES: u32 = 4;
+
+/// Number of strikes from which a region is not opened like any other.
+const SUSPECT_STRIKES: u32 = 2;
+
+/// Time after which an unfinished load no longer delays the next batch.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Time after which a region that no process loads is forgotten.
+const FORGET_AFTER: Duration = Duration::from_secs(600);
+
+/// Number of waiting regions up to which a batch has one region. A larger number is halved with each batch.
+const SINGLE_BATCHES: usize = 4;
+
+/// Maximum number of watched regions. As many again are kept for regions with a strike.
+const MAX_RECORDS: usize = 10_000;
+
+/// A region that a dead process had.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Exposure<K> {
+    /// Identifies the region, or one copy of it.
+    pub key: K,
+    /// Whether the process had finished loading the region.
+    pub is_loaded: bool,
+    /// Size of the region. 0 if unknown.
+    pub bytes: u64,
+}
+
+impl<K> Exposure<K> {
+    /// Creates the description of one region.
+    pub fn new(key: K, is_loaded: bool, bytes: u64) -> Exposure<K> {
+        Exposure { key, is_loaded, bytes }
+    }
+}
+
+/// The current state of a watched region.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Observation {
+    /// The datanode that should have the region.
+    pub node: NodeKey,
+    /// The latest time at which that datanode was alive with the region loaded.
+    pub loaded_at: Option<BootTime>,
+    /// Whether the datanode sends heartbeats.
+    pub is_node_up: bool,
+    /// Whether the storage keeps a datanode if a retry kills this one.
+    pub has_backup: bool,
+}
+
+impl Observation {
+    /// Creates an observation.
+    pub fn new(
+        node: NodeKey,
+        loaded_at: Option<BootTime>,
+        is_node_up: bool,
+        has_backup: bool,
+    ) -> Observation {
+        Observation { node, loaded_at, is_node_up, has_backup }
+    }
+}
+
+/// The step that a watched region is in.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Phase {
+    /// The region may be loaded.
+    Admitted {
+        /// When the region was admitted.
+        since: BootTime,
+        /// When the region was first seen loaded.
+        loaded_at: Option<BootTime>,
+    },
+    /// The region waits for its batch.
+    Queued,
+    /// The region waits for its retry.
+    Held {
+        /// The end of the back-off.
+        until: BootTime,
+    },
+}
+
+/// The history of one region since a process died with it.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct CrashRecord {
+    /// The datanode that had the region at the last observation.
+    pub node: NodeKey,
+    /// The datanode to which a failover sends the region.
+    pub target: Option<NodeKey>,
+    /// The datanode whose process died last with the region.
+    pub victim: NodeKey,
+    /// When that death was recorded.
+    pub died_at: BootTime,
+    /// Number of processes that died while they loaded the region.
+    pub strikes: u32,
+    /// The step of [`CRASH_BACKOFF`], from 1. 0 if the region was never held.
+    pub level: u32,
+    /// The region's current step.
+    pub phase: Phase,
+    /// Ranks the suspects of one crash: an unfinished load, then the size, then the end of the load.
+    suspicion: (bool, u64, Option<BootTime>),
+    /// Whether the last observation missed the region. One observation can miss a region that moves.
+    was_missed: bool,
+    /// Whether a process has died for another reason since the region was last held.
+    is_excused: bool,
+    /// Number of back-offs that an excuse has shortened.
+    excuses: u32,
+}
+
+impl CrashRecord {
+    /// Returns whether the region must not be loaded now.
+    pub fn is_waiting(&self) -> bool {
+        !matches!(self.phase, Phase::Admitted { .. })
+    }
+
+    fn new(node: NodeKey, now: BootTime) -> CrashRecord {
+        CrashRecord {
+            node,
+            target: None,
+            victim: node,
+            died_at: now,
+            strikes: 0,
+            level: 0,
+            phase: Phase::Admitted { since: now, loaded_at: None },
+            suspicion: (false, 0, None),
+            was_missed: false,
+            is_excused: false,
+            excuses: 0,
+        }
+    }
+
+    fn hold(&mut self, level: u32, now: BootTime) {
+        let step = usize::try_from(level.saturating_sub(1)).unwrap_or(usize::MAX);
+        let delay = CRASH_BACKOFF.get(step).or(CRASH_BACKOFF.last()).copied().unwrap_or_default();
+        (self.level, self.phase) = (level, Phase::Held { until: now + delay });
+    }
+
+    /// Notes the death of a process that this region cannot have caused.
+    fn excuse(&mut self, now: BootTime) {
+        // The leader may notice a follower that died with the region only after it has held the region.
+        let is_same_crash = self.level == 1 && now.since(self.died_at) < PROOF_TIME;
+        if self.strikes < SUSPECT_STRIKES || self.excuses >= MAX_EXCUSES || is_same_crash {
+            return;
+        }
+        self.is_excused = true;
+        if self.level > 1 && matches!(self.phase, Phase::Held { .. }) {
+            self.excuses = self.excuses.saturating_add(1);
+            self.hold(1, self.died_at);
+        }
+    }
+
+    /// Applies an observation. Returns whether the record is still needed.
+    fn observe(&mut self, seen: &Observation, now: BootTime) -> bool {
+        let has_moved = std::mem::replace(&mut self.node, seen.node) != seen.node;
+        let loaded = seen.loaded_at.filter(|at| *at > self.died_at);
+        self.was_missed = false;
+        match &mut self.phase {
+            Phase::Admitted { since, loaded_at } => {
+                *loaded_at = loaded_at.filter(|_| !has_moved).or(loaded);
+                let is_proven =
+                    loaded_at.zip(loaded).is_some_and(|(first, last)| last.since(first) >= PROOF_TIME);
+                return !is_proven && now.since(*since) < FORGET_AFTER;
+            }
+            // A datanode that was only cut off still has the region.
+            _ if loaded.is_some() => self.phase = Phase::Admitted { since: now, loaded_at: loaded },
+            Phase::Held { until } => {
+                if now >= *until && (seen.has_backup || !Safeguard::LastDatanodeIsSpared.is_enabled()) {
+                    self.phase = Phase::Queued;
+                }
+            }
+            Phase::Queued => {}
+        }
+        true
+    }
+
+    /// Returns whether the next batch on the region's datanode must wait for this region.
+    fn delays_batch(&self, now: BootTime) -> bool {
+        let Phase::Admitted { since, loaded_at } = self.phase else { return false };
+        (loaded_at.is_none() || self.strikes >= SUSPECT_STRIKES) && now.since(since) < LOAD_TIMEOUT
+    }
+}
+
+/// The regions that dead processes had, until another process has survived them.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Crashes<K> {
+    records: BTreeMap<K, CrashRecord>,
+}
+
+impl<K> Default for Crashes<K> {
+    fn default() -> Crashes<K> {
+        Crashes { records: BTreeMap::new() }
+    }
+}
+
+impl<K: Copy + Ord> Crashes<K> {
+    /// Returns the records of all watched regions.
+    pub fn records(&self) -> &BTreeMap<K, CrashRecord> {
+        &self.records
+    }
+
+    /// Returns whether the region must not be loaded now.
+    pub fn is_waiting(&self, key: &K) -> bool {
+        self.records.get(key).is_some_and(CrashRecord::is_waiting)
+    }
+
+    /// Records the death of a process with the regions that it had. Returns the region that is held for it, if any.
+    pub fn record_death(
+        &mut self,
+        node: NodeKey,
+        regions: impl IntoIterator<Item = Exposure<K>>,
+        now: BootTime,
+    ) -> Option<K> {
+        let (mut suspects, mut exposed) = (Vec::new(), BTreeSet::new());
+        for Exposure { key, is_loaded, bytes } in regions {
+            let is_known = self.records.contains_key(&key);
+            if !is_known && self.records.len() >= MAX_RECORDS * if is_loaded { 1 } else { 2 } {
+                continue;
+            }
+            let record = self.records.entry(key).or_insert_with(|| CrashRecord::new(node, now));
+            let Phase::Admitted { loaded_at, .. } = record.phase else { continue };
+            exposed.insert(key);
+            *record = CrashRecord {
+                is_excused: record.is_excused,
+                excuses: record.excuses,
+                strikes: record.strikes.saturating_add(u32::from(is_known || !is_loaded)),
+                level: record.level,
+                // A load that no observation has seen yet has ended last.
+                suspicion: (!is_loaded, bytes.max(record.suspicion.1), loaded_at.or(Some(now))),
+                ..CrashRecord::new(node, now)
+            };
+            if record.strikes >= SUSPECT_STRIKES && Safeguard::CrashesQuarantine.is_enabled() {
+                suspects.push((record.suspicion, key));
+            }
+        }
+        let prime = suspects.iter().max().copied();
+        // The crash of a known culprit excuses nobody, or two of them would excuse each other.
+        let is_explained = prime.and_then(|(_, key)| self.records.get(&key)).is_some_and(|it| it.level > 0);
+        if !is_explained && !exposed.is_empty() && Safeguard::OtherDeathsExcuse.is_enabled() {
+            self.records
+                .iter_mut()
+                .filter(|(key, _)| !exposed.contains(key))
+                .for_each(|(_, it)| it.excuse(now));
+        }
+        let ((is_unfinished, ..), key) = prime?;
+        // An unfinished load explains the crash, so the regions that were loaded need not wait.
+        suspects.retain(|((is_loading, ..), _)| *is_loading == is_unfinished);
+        for (_, key) in &suspects {
+            self.records.entry(*key).and_modify(|record| record.phase = Phase::Queued);
+        }
+        let record = self.records.get_mut(&key)?;
+        // A region that was opened alone is the cause of its earlier strikes too. Three may still be chance.
+        let proven = if suspects.len() == 1 { record.strikes.saturating_sub(SUSPECT_STRIKES) } else { 0 };
+        let level = record.level.saturating_add(1).max(proven);
+        let is_excused = std::mem::take(&mut record.is_excused) && level > 1 && record.excuses < MAX_EXCUSES;
+        record.excuses = record.excuses.saturating_add(u32::from(is_excused));
+        record.hold(if is_excused { 1 } else { level }, now);
+        Some(key)
+    }
+
+    /// Gives a watched region its first strike, because a second process with the region has died at the same time.
+    pub fn record_shared_death(&mut self, key: &K, now: BootTime) {
+        if let Some(record) = self.records.get_mut(key).filter(|it| now.since(it.died_at) < PROOF_TIME) {
+            record.strikes = record.strikes.max(1);
+        }
+    }
+
+    /// Notes where a failover sends a watched region.
+    pub fn record_target(&mut self, key: &K, target: NodeKey) {
+        if let Some(record) = self.records.get_mut(key) {
+            record.target = Some(target);
+        }
+    }
+
+    /// Continues a hold of an earlier leader. Its back-off begins again.
+    pub fn inherit(&mut self, key: K, node: NodeKey, (strikes, level): (u32, u32), now: BootTime) {
+        let mut record = CrashRecord { strikes, ..CrashRecord::new(node, now) };
+        record.hold(level, now);
+        self.records.insert(key, record);
+    }
+
+    /// Ends a region's back-off on an operator's command. Returns whether the region was waiting.
+    pub fn retry(&mut self, key: &K) -> bool {
+        let record = self.records.get_mut(key).filter(|record| record.is_waiting());
+        record.map(|record| record.phase = Phase::Queued).is_some()
+    }
+
+    /// Applies observations, where `None` means that there is nothing to watch any more. Returns the regions that
+    /// may be loaded from now on, with their datanodes.
+    pub fn advance(&mut self, observations: &[(K, Option<Observation>)], now: BootTime) -> Vec<(K, NodeKey)> {
+        let (mut queued, mut busy) = (BTreeMap::<NodeKey, Vec<_>>::new(), BTreeSet::new());
+        for (key, seen) in observations {
+            let Some(record) = self.records.get_mut(key) else { continue };
+            let is_needed = match seen {
+                Some(seen) => record.observe(seen, now),
+                None => !std::mem::replace(&mut record.was_missed, true),
+            };
+            if !is_needed {
+                self.records.remove(key);
+            } else if record.delays_batch(now) {
+                busy.insert(record.node);
+            } else if record.phase == Phase::Queued && seen.is_some_and(|seen| seen.is_node_up) {
+                queued.entry(record.node).or_default().push((
+                    (record.strikes, record.level),
+                    record.suspicion,
+                    *key,
+                ));
+            }
+        }
+        let is_apart = Safeguard::SuspectsOpenApart.is_enabled();
+        let mut admitted = Vec::new();
+        for (node, mut waiting) in queued.into_iter().filter(|(node, _)| !is_apart || !busy.contains(node)) {
+            waiting.sort_unstable();
+            if is_apart {
+                waiting.truncate(batch_size(&waiting.iter().map(|(rank, ..)| *rank).collect::<Vec<_>>()));
+            }
+            for (.., key) in waiting {
+                self.records
+                    .entry(key)
+                    .and_modify(|it| it.phase = Phase::Admitted { since: now, loaded_at: None });
+                admitted.push((key, node));
+            }
+        }
+        admitted
+    }
+}
+
+/// Returns the size of the next batch, given the sorted strikes and levels of a datanode's waiting regions.
+fn batch_size(ranks: &[(u32, u32)]) -> usize {
+    let (Some(first), Some(last)) = (ranks.first(), ranks.last()) else { return 0 };
+    match ranks.partition_point(|rank| rank == first) {
+        // Regions with more strikes explain the crashes.
+        alike if last.0 > first.0 => alike,
+        ..=SINGLE_BATCHES => 1,
+        alike => alike / 2,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,96 @@
+//! Checks the search for the cause of a crash. The control loop's tests run it against whole fleets.
+
+use super::*;
+use crate::id::{ClusterId, NodeId, RegionId};
+
+fn node() -> NodeKey {
+    NodeKey::datanode(ClusterId(0), NodeId(1))
+}
+
+/// Runs one datanode that restarts at once, and dies whenever it loads `poison`. No load finishes before the crash, so
+/// nothing but the batches tells the regions apart. Returns the times of the crashes, and the regions left waiting.
+fn run(regions: u64, poison: u64, seconds: u64) -> (Vec<u64>, Vec<u64>) {
+    let (mut crashes, mut times) = (Crashes::default(), Vec::new());
+    for second in 0..seconds {
+        let now = BootTime::from_millis(1 + second * 1_000);
+        let is_poisoned = !crashes.is_waiting(&poison);
+        if is_poisoned {
+            let is_loaded = |key| second > 0 && !crashes.records().contains_key(&key);
+            // Proven regions have moved to other datanodes.
+            let exposed: Vec<_> = (1..=regions)
+                .filter(|key| !is_loaded(*key))
+                .map(|key| Exposure::new(key, false, 0))
+                .collect();
+            crashes.record_death(node(), exposed, now);
+            times.push(second);
+        }
+        let observe = |(key, record): (&u64, &CrashRecord)| {
+            (
+                *key,
+                Some(Observation::new(
+                    node(),
+                    (!is_poisoned && !record.is_waiting()).then_some(now),
+                    true,
+                    true,
+                )),
+            )
+        };
+        let observations: Vec<_> = crashes.records().iter().map(observe).collect();
+        crashes.advance(&observations, now);
+    }
+    (times, crashes.records().keys().copied().collect())
+}
+
+#[test]
+fn retries_back_off() {
+    assert_eq!(run(1, 1, 4_300), (vec![0, 1, 17, 138, 619, 2_420, 4_221], vec![1]));
+}
+
+#[test]
+fn batches_find_the_cause_among_many_suspects() {
+    for (regions, most_crashes) in [(3, 4), (5, 4), (40, 8), (1_000, 13)] {
+        for poison in [1, 2, regions / 2, regions] {
+            let (crashes, waiting) = run(regions, poison, 115);
+            assert!(crashes.len() <= most_crashes, "{regions} regions, poison {poison}: {crashes:?}");
+            assert_eq!(waiting, [poison], "{regions} regions");
+        }
+    }
+}
+
+#[test]
+fn the_unfinished_load_is_blamed_before_the_largest_region() {
+    let blamed = |unfinished: u64| {
+        let (mut crashes, now) = (Crashes::default(), BootTime::from_millis(1));
+        let regions =
+            || [(1, 5), (2, 900), (3, 7)].map(|(key, bytes)| Exposure::new(key, key != unfinished, bytes));
+        (0..3).find_map(|_| crashes.record_death(node(), regions(), now))
+    };
+    assert_eq!((blamed(3), blamed(0)), (Some(3), Some(2)));
+}
+
+#[test]
+fn deaths_without_the_region_shorten_its_back_off_a_few_times() {
+    let (mut crashes, at) = (Crashes::default(), |seconds: u64| BootTime::from_millis(seconds * 1_000));
+    crashes.record_death(node(), [Exposure::new(0, false, 0)], at(1));
+    let mut levels = Vec::new();
+    for round in 1..=7 {
+        let now = at(round * 20);
+        crashes.retry(&0);
+        crashes.advance(&[(0, Some(Observation::new(node(), None, true, true)))], now);
+        assert_eq!(crashes.record_death(node(), [Exposure::new(0, false, 0)], now), Some(0));
+        crashes.record_death(node(), [Exposure::new(round, true, 0)], at(round * 20 + 5));
+        levels.push(crashes.records()[&0].level);
+    }
+    assert_eq!(levels, [1, 1, 1, 1, 1, 5, 6]);
+}
+
+#[test]
+fn a_failure_on_the_second_datanode_quarantines() {
+    let (mut failures, region, at) =
+        (Failures::default(), RegionId(7), |seconds: u64| BootTime::from_millis(seconds * 1_000));
+    assert!(!failures.record(region, NodeId(1), at(1)) && !failures.record(region, NodeId(1), at(2)));
+    assert!(failures.record(region, NodeId(2), at(3)) && !failures.record(region, NodeId(2), at(8)));
+    assert_eq!(failures.quarantined(region).map(|record| record.retry_at), Some(at(18)));
+    failures.expire(at(98));
+    assert!(!failures.retry(region));
+}

@@ -1,0 +1,459 @@
+//! Applies [`metasrv_core::quarantine`] to the node table.
+//!
+//! A quarantined region keeps a route to a live datanode, which gets no instruction to open it. The datanode's entry
+//! has a failure for the region, so that all other parts treat it as a region that cannot be opened. That failure is
+//! stored with the node's lease record, from which the next leader continues the quarantine.
+
+use std::collections::BTreeSet;
+
+use metasrv_base::conditions::Kind;
+use metasrv_base::format::{format_count, format_duration, format_named};
+use metasrv_core::follower::FollowerState;
+use metasrv_core::guard::Safeguard;
+use metasrv_core::health_verdict::Contact;
+use metasrv_core::id::{Epoch, NodeId, NodeKey, RegionId, Role};
+use metasrv_core::quarantine::{
+    CrashRecord, Crashes, Exposure, FailureRecord, Failures, Observation, PROOF_TIME, Phase,
+};
+use metasrv_core::time::BootTime;
+use metasrv_proto::admin::QuarantinedRegion;
+use metasrv_store::schema::event;
+
+use super::leader::Leader;
+use super::node_state::{Blame, Node, RegionFailure};
+use super::unserved::MAX_OPEN_FAILURES;
+
+/// Maximum number of quarantined regions in one lease record.
+const MAX_SAVED_REGIONS: usize = 64;
+
+/// A follower, or the target of a migration.
+type CopyKey = (RegionId, NodeKey);
+
+/// The regions that are watched or held back in this term.
+#[derive(Default)]
+pub(crate) struct Quarantine {
+    writers: Crashes<RegionId>,
+    copies: Crashes<CopyKey>,
+    failures: Failures,
+    /// The subjects of the raised conditions.
+    reported: BTreeSet<RegionId>,
+}
+
+/// The state of a quarantined region, for operators.
+pub struct Quarantined {
+    /// The reason, as a phrase that follows "because".
+    pub why: String,
+    /// Whether the region kills processes. Otherwise it fails with an error.
+    pub is_crash: bool,
+    /// The time of the next automatic retry. `None` if it waits for another datanode.
+    pub retry_at: Option<BootTime>,
+}
+
+impl Quarantine {
+    /// Returns whether `node` must not be instructed to open the region now.
+    pub(crate) fn delays_open(&self, node: &Node, region: RegionId, now: BootTime) -> bool {
+        let backs_off = self.failures.quarantined(region).is_some_and(|record| now < record.retry_at);
+        self.writers.is_waiting(&region) || (backs_off && node.failure(region).is_some())
+    }
+
+    fn copies_of(&self, region: RegionId) -> impl Iterator<Item = (&CopyKey, &CrashRecord)> {
+        let first = NodeKey::datanode(Default::default(), NodeId(0));
+        self.copies.records().range((region, first)..).take_while(move |((of, _), _)| *of == region)
+    }
+}
+
+fn describe_crashes(strikes: u32) -> String {
+    format!("{} died while opening it", format_count(strikes, "datanode"))
+}
+
+fn crash_failure(epoch: Epoch, strikes: u32, level: u32, now: BootTime) -> RegionFailure {
+    let (why, blame) = (
+        format!("the region is quarantined, because {}", describe_crashes(strikes)),
+        Blame::Crashes { strikes, level },
+    );
+    RegionFailure { why, epoch, since: now, last: now, count: MAX_OPEN_FAILURES, given_up_by: None, blame }
+}
+
+impl Node {
+    /// Returns whether [`Leader::record_death`] has work to do if the recorded process is gone.
+    pub fn has_uncounted_death(&self) -> bool {
+        // A new leader does not know which regions a datanode had loaded before it has connected.
+        self.seen_in_term && !self.is_leaving && self.write_health.counted_death != self.holder.current()
+    }
+
+    pub(super) fn saved_quarantined(&self) -> Vec<QuarantinedRegion> {
+        let saved = |region: &RegionId| match self.failure(*region)? {
+            RegionFailure { epoch, blame: Blame::Crashes { strikes, level: level @ 1.. }, .. } => {
+                Some(QuarantinedRegion {
+                    region_id: region.0,
+                    epoch: epoch.0,
+                    level: *level,
+                    crashes: *strikes,
+                })
+            }
+            _ => None,
+        };
+        self.failures.keys().filter_map(saved).take(MAX_SAVED_REGIONS).collect()
+    }
+
+    /// Restores the failures of a lease record. Any grant of this term makes such a failure obsolete.
+    pub(super) fn load_quarantined(&mut self, saved: &[QuarantinedRegion]) {
+        for it in saved.iter().take(MAX_SAVED_REGIONS).filter(|_| Safeguard::QuarantineIsStored.is_enabled())
+        {
+            self.failures.insert(
+                RegionId(it.region_id),
+                crash_failure(Epoch(it.epoch), it.crashes, it.level, BootTime::ZERO),
+            );
+        }
+    }
+
+    /// Returns whether the node's failure of this region is the region's own fault.
+    pub fn is_quarantined(&self, region: RegionId) -> bool {
+        self.failure(region).is_some_and(|failure| failure.blame != Blame::Node)
+    }
+
+    /// Returns whether a migration's target has opened its copy of a region. `None` if the node is no such target.
+    fn is_candidate_loaded(&self, region: RegionId) -> Option<bool> {
+        Some(self.watched.get(&region)?.is_some_and(|report| report.held.is_some()))
+    }
+}
+
+impl Leader {
+    /// Continues the quarantines that were loaded with the lease records.
+    pub(super) fn inherit_quarantine(&self) {
+        let (now, mut affected) = (self.clock.now(), BTreeSet::new());
+        for entry in self.nodes.iter() {
+            for QuarantinedRegion { region_id, level, crashes, .. } in entry.saved_quarantined() {
+                self.quarantine.lock().writers.inherit(
+                    RegionId(region_id),
+                    *entry.key(),
+                    (crashes, level),
+                    now,
+                );
+                affected.insert(*entry.key());
+            }
+        }
+        affected.iter().for_each(|node| self.mark_unserved(node));
+    }
+
+    /// Records that the node's recorded process is lost or replaced. Has no effect the second time, or after an
+    /// orderly shutdown.
+    pub fn record_death(&self, (key, node): (&NodeKey, &mut Node), now: BootTime) {
+        if !node.has_uncounted_death() {
+            return;
+        }
+        node.write_health.counted_death = node.holder.current();
+        let attempted =
+            node.regions.keys().filter(|id| node.failure(**id).is_none() && !node.lacks_data_of(**id));
+        let led: Vec<_> = attempted
+            .map(|id| Exposure::new(*id, node.regions.granted_at(id).is_some(), node.loads.get(*id).bytes))
+            .collect();
+        let mut copied: BTreeSet<RegionId> = self.placements.regions_on(key).into_iter().collect();
+        copied.extend(node.watched.keys());
+        copied.retain(|id| !node.regions.contains_key(id));
+        let expose = |id: &RegionId| {
+            let is_followed =
+                node.follower_reports().state(*id).is_some_and(|it| it != FollowerState::Loading);
+            Exposure::new((*id, *key), is_followed || node.is_candidate_loaded(*id) == Some(true), 0)
+        };
+        let mut state = self.quarantine.lock();
+        // An unfinished load of a region that an earlier process died with explains the crash.
+        if led.iter().any(|it| !it.is_loaded && state.writers.records().contains_key(&it.key)) {
+            copied.clear();
+        }
+        let writer = state.writers.record_death(*key, led, now);
+        // A copy that waits for its writer was not being loaded.
+        copied.retain(|id| {
+            node.follower_reports().state(*id).is_some() || !state.writers.records().contains_key(id)
+        });
+        let copy = state.copies.record_death(
+            *key,
+            copied.iter().filter(|_| Safeguard::CopiesQuarantine.is_enabled()).map(expose),
+            now,
+        );
+        // A region that outgrows the memory kills its writer and its followers together.
+        let is_recent = |record: &CrashRecord| now.since(record.died_at) < PROOF_TIME;
+        let copies =
+            state.copies.records().iter().filter(|(_, record)| is_recent(record)).map(|((id, _), _)| *id);
+        let shared: Vec<RegionId> =
+            copies.filter(|id| copied.contains(id) || node.regions.contains_key(id)).collect();
+        shared.iter().for_each(|id| state.writers.record_shared_death(id, now));
+        let writer =
+            writer.and_then(|id| Some((id, describe_crashes(state.writers.records().get(&id)?.strikes))));
+        drop(state);
+        let copy =
+            copy.map(|(id, _)| (id, format!("datanode {} keeps dying while it loads a copy of it", key.id)));
+        writer.into_iter().chain(copy).for_each(|(id, why)| self.announce_quarantine(key, id, &why));
+    }
+
+    fn announce_quarantine(&self, node: &NodeKey, region: RegionId, why: &str) {
+        tracing::warn!(term = %self.leadership.term, %node, %region, "region {region} is quarantined, because {why}");
+        self.writer.queue_event(event::region_quarantined(node, region, why));
+    }
+
+    /// Decides whether a region's latest failure is its own or the node's.
+    pub(super) fn assign_blame(&self, (key, node): (&NodeKey, &mut Node), region: RegionId, now: BootTime) {
+        let mut state = self.quarantine.lock();
+        let is_final = node.unserved_reason(region).is_some() || state.failures.quarantined(region).is_some();
+        // While the storage is down, every region fails everywhere.
+        let counts = is_final && !node.write_health.vitals.has_failed_check();
+        let is_new = counts && state.failures.record(region, key.id, now);
+        let record = state.failures.get(region).filter(|it| it.nodes.iter().any(|other| *other != key.id));
+        let Some((record, failure)) = record.zip(node.failures.get_mut(&region)) else { return };
+        if failure.blame == Blame::Node {
+            failure.blame = Blame::Region;
+        }
+        if is_new {
+            self.announce_quarantine(key, region, &describe_failures(record, &failure.why));
+        }
+    }
+
+    /// Notes the targets of a failover, where the watched regions will be found.
+    pub fn expect_regions(&self, moves: impl Iterator<Item = (RegionId, NodeKey)>) {
+        let mut state = self.quarantine.lock();
+        moves.for_each(|(region, to)| state.writers.record_target(&region, to));
+    }
+
+    /// Observes all watched regions. Returns their number, and the regions that their datanodes may open now.
+    pub fn advance_quarantine(&self, now: BootTime) -> (usize, Vec<(RegionId, NodeKey)>) {
+        let (writers, copies) = {
+            let state = self.quarantine.lock();
+            (state.writers.records().clone(), state.copies.records().clone())
+        };
+        if writers.is_empty() && copies.is_empty() {
+            return (0, Vec::new());
+        }
+        let writers: Vec<_> =
+            writers.iter().map(|(id, record)| (*id, self.observe_writer(*id, record, now))).collect();
+        let copies: Vec<_> =
+            copies.iter().map(|(key, record)| (*key, self.observe_copy(*key, record, now))).collect();
+        let (admitted, waiting) = {
+            let mut state = self.quarantine.lock();
+            state.copies.advance(&copies, now);
+            let admitted = state.writers.advance(&writers, now);
+            let waiting = state.writers.records().iter().filter(|(_, record)| record.is_waiting());
+            (admitted, waiting.map(|(id, record)| (*id, *record)).collect::<Vec<_>>())
+        };
+        for (region, node) in &admitted {
+            if let Some(mut entry) = self.nodes.get_mut(node) {
+                entry.clear_failure(*region);
+                // Until it has a lease, the region counts as one without a writer.
+                entry.taken_over.entry(*region).or_insert(*node);
+            }
+        }
+        waiting.iter().for_each(|(region, record)| self.mark_waiting(*region, record, now));
+        (writers.len() + copies.len(), admitted)
+    }
+
+    fn mark_waiting(&self, region: RegionId, record: &CrashRecord, now: BootTime) {
+        let Some(mut entry) = self.nodes.get_mut(&record.node) else { return };
+        let Some(epoch) = entry.regions.get(&region).map(|route| route.epoch) else { return };
+        if entry.failure(region).is_none() && entry.regions.granted_at(&region).is_none() {
+            entry.failures.insert(region, crash_failure(epoch, record.strikes, record.level, now));
+            entry.lease_due_at = BootTime::ZERO;
+            drop(entry);
+            self.mark_unserved(&record.node);
+        }
+    }
+
+    fn observe_writer(&self, region: RegionId, record: &CrashRecord, now: BootTime) -> Option<Observation> {
+        let on = |key: NodeKey| self.nodes.get(&key).filter(|entry| entry.regions.contains_key(&region));
+        // A search reads every datanode, so only a region with a strike gets one.
+        let search = || (record.strikes > 0).then(|| self.nodes.route_of(region)).flatten();
+        let entry = on(record.node).or_else(|| on(record.target?)).or_else(|| on(search()?.0))?;
+        // A process that reports an error has survived the attempt.
+        if !record.is_waiting()
+            && entry.failure(region).is_some()
+            && self.contact(&entry, now) == Contact::Heard
+        {
+            return None;
+        }
+        let (key, loaded_at) = (*entry.key(), entry.regions.granted_at(&region));
+        let is_up = self.contact(&entry, now) == Contact::Heard;
+        drop(entry);
+        Some(Observation::new(key, loaded_at, is_up, self.has_backup(&key, record, now)))
+    }
+
+    fn observe_copy(
+        &self,
+        (region, key): CopyKey,
+        record: &CrashRecord,
+        now: BootTime,
+    ) -> Option<Observation> {
+        let entry = self.nodes.get(&key).filter(|entry| !entry.regions.contains_key(&region))?;
+        let state = entry.follower_reports().state(region);
+        // The record of a migration's target must outlast the pause until the next attempt.
+        if state == Some(FollowerState::Failed)
+            || (record.strikes == 0 && !self.placements.lists(region, &key))
+        {
+            return None;
+        }
+        let is_up = self.contact(&entry, now) == Contact::Heard;
+        let silence = entry.heartbeats.map(|it| it.silence(&self.nodes.silence_clock(), now));
+        let is_loaded = is_up && state == Some(FollowerState::Warm);
+        Some(Observation::new(key, silence.filter(|_| is_loaded).map(|it| now.before(it)), is_up, true))
+    }
+
+    /// Returns whether a due retry may kill the process of `host`: the last victim was restarted, or the storage has
+    /// another datanode.
+    fn has_backup(&self, host: &NodeKey, record: &CrashRecord, now: BootTime) -> bool {
+        if !matches!(record.phase, Phase::Held { until } if now >= until) {
+            return false;
+        }
+        let Some(storage) = self.nodes.get(host).map(|entry| entry.storage.clone()) else { return false };
+        let was_restarted = |key: &NodeKey, node: &Node| {
+            *key == record.victim && node.balance_history.uptime.started_at() >= Some(record.died_at)
+        };
+        self.nodes.iter().any(|entry| {
+            let key = entry.key();
+            let is_peer = (key.role, key.cluster) == (Role::Datanode, host.cluster)
+                && key != host
+                && entry.storage == storage;
+            (is_peer || was_restarted(key, &entry)) && self.contact(&entry, now) == Contact::Heard
+        })
+    }
+
+    /// Returns whether a datanode may be instructed to follow a region.
+    pub fn may_follow(&self, node: &NodeKey, region: RegionId) -> bool {
+        let is_loaded = self.nodes.get(node).is_some_and(|it| it.follower_reports().state(region).is_some());
+        let state = self.quarantine.lock();
+        let is_unproven =
+            state.writers.records().contains_key(&region) && Safeguard::CopiesWaitForWriter.is_enabled();
+        is_loaded || !(is_unproven || state.copies.is_waiting(&(region, *node)))
+    }
+
+    /// Returns whether a datanode has died too often while it loaded a copy of this region.
+    pub fn is_copy_quarantined(&self, node: &NodeKey, region: RegionId) -> bool {
+        self.quarantine.lock().copies.is_waiting(&(region, *node))
+    }
+
+    /// Returns the regions that have a quarantined copy. Automatic moves leave them alone.
+    pub fn regions_with_quarantined_copies(&self) -> Vec<RegionId> {
+        let state = self.quarantine.lock();
+        state
+            .copies
+            .records()
+            .iter()
+            .filter(|(_, record)| record.is_waiting())
+            .map(|((id, _), _)| *id)
+            .collect()
+    }
+
+    /// Returns whether the quarantine lets a region leave its live datanode now.
+    pub fn may_fail_over(&self, region: RegionId, now: BootTime) -> bool {
+        let state = self.quarantine.lock();
+        !state.writers.is_waiting(&region)
+            && state.failures.quarantined(region).is_none_or(|it| now >= it.retry_at)
+    }
+
+    /// Returns the failures of a region that has failed on several datanodes.
+    pub fn quarantined_failures(&self, region: RegionId) -> Option<FailureRecord> {
+        self.quarantine.lock().failures.quarantined(region).cloned()
+    }
+
+    /// Describes the quarantine of a region of this datanode, if there is one.
+    pub fn quarantined(&self, node: &Node, region: RegionId, now: BootTime) -> Option<Quarantined> {
+        let state = self.quarantine.lock();
+        if let Some(record) =
+            state.writers.records().get(&region).filter(|it| it.is_waiting() || it.level > 0)
+        {
+            let retry_at = match record.phase {
+                Phase::Held { until } => (now < until).then_some(until),
+                _ => Some(now),
+            };
+            let is_open = node.regions.granted_at(&region) > Some(record.died_at);
+            return (!is_open).then(|| Quarantined {
+                why: describe_crashes(record.strikes),
+                is_crash: true,
+                retry_at,
+            });
+        }
+        let (record, failure) = (state.failures.quarantined(region)?, node.failure(region)?);
+        Some(Quarantined {
+            why: describe_failures(record, &failure.why),
+            is_crash: false,
+            retry_at: Some(record.retry_at),
+        })
+    }
+
+    /// Ends the back-off of a region and its copies. Returns whether any of them was quarantined.
+    pub fn retry_region(&self, node: &NodeKey, region: RegionId) -> bool {
+        let Some(mut entry) = self.nodes.get_mut(node) else { return false };
+        entry.openings.reset();
+        let mut state = self.quarantine.lock();
+        let copies: Vec<CopyKey> = state.copies_of(region).map(|(key, _)| *key).collect();
+        let has_copy = copies.iter().fold(false, |any, key| state.copies.retry(key) | any);
+        has_copy
+            | state.writers.retry(&region)
+            | (state.failures.retry(region) && entry.failure(region).is_some())
+    }
+
+    /// Forgets old failures, and reports the quarantined copies. Call [`Leader::report_quarantined`] afterwards.
+    pub(super) fn review_quarantine(&self, now: BootTime) {
+        let mut state = self.quarantine.lock();
+        state.failures.expire(now);
+        let is_held = |id: RegionId| {
+            state.writers.is_waiting(&id)
+                || state.failures.quarantined(id).is_some_and(|it| now < it.retry_at + PROOF_TIME)
+        };
+        let copies: Vec<CopyKey> = state
+            .copies
+            .records()
+            .iter()
+            .filter(|(_, it)| it.level > 0 && it.is_waiting())
+            .map(|(key, _)| *key)
+            .collect();
+        let over: Vec<RegionId> = state
+            .reported
+            .iter()
+            .copied()
+            .filter(|id| !is_held(*id) && copies.iter().all(|(of, _)| of != id))
+            .collect();
+        for region in over {
+            state.reported.remove(&region);
+            self.metrics.found.clear(Kind::RegionQuarantined, &format!("region {region}"));
+        }
+        for (region, node) in copies {
+            state.reported.insert(region);
+            let what = format!("datanode {} keeps dying while it loads a copy of the region", node.id);
+            self.raise_condition(Kind::RegionQuarantined, &format!("region {region}"), &what, now);
+        }
+    }
+
+    /// Raises a condition for each quarantined region of a datanode.
+    pub(super) fn report_quarantined(&self, node: &Node, now: BootTime) {
+        for region in
+            node.failures.keys().copied().filter(|id| node.is_quarantined(*id)).take(MAX_SAVED_REGIONS)
+        {
+            let Some(quarantined) = self.quarantined(node, region, now) else { continue };
+            self.quarantine.lock().reported.insert(region);
+            self.raise_condition(
+                Kind::RegionQuarantined,
+                &format!("region {region}"),
+                &quarantined.describe(now),
+                now,
+            );
+        }
+    }
+}
+
+impl Quarantined {
+    /// Describes the reason and the next retry.
+    pub fn describe(&self, now: BootTime) -> String {
+        match self.retry_at.map(|at| at.since(now)) {
+            None => format!(
+                "{}. The next retry waits for a second datanode, so that it cannot kill the last one",
+                self.why
+            ),
+            Some(left) if left.is_zero() => format!("{}. It is being retried", self.why),
+            Some(left) => format!("{}. The next retry is in {}", self.why, format_duration(left)),
+        }
+    }
+}
+
+fn describe_failures(record: &FailureRecord, error: &str) -> String {
+    format!(
+        "it fails on {}: \"{error}\"",
+        format_named("datanode", Vec::from_iter(record.nodes.iter().copied()))
+    )
+}
