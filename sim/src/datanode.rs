@@ -19,6 +19,7 @@ use metasrv_proto::meta::{RegionLease, Role};
 use metasrv_tls::Dialer;
 use rand::Rng as _;
 use rand::seq::IndexedRandom as _;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tonic::transport::Server;
 
@@ -29,6 +30,7 @@ use crate::key_value::KeyValueService;
 use crate::net::NetworkOf;
 use crate::pairs::{KEYS, Writer};
 use crate::plant::Plant;
+use crate::poison::Poison;
 use crate::storage::Storage;
 use crate::trace::Trace;
 
@@ -37,6 +39,9 @@ const PORT: u16 = 4000;
 
 /// Interval between two writes to each region.
 const WRITES: Duration = Duration::from_millis(50);
+
+/// Time for which a process loads the poisoned region before it dies.
+const POISONED_LOAD: Duration = Duration::from_millis(500);
 
 /// A heartbeat response that grants or renews at least one lease. Renewals over UDP are not recorded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -64,6 +69,8 @@ pub struct Common {
     pub follows: bool,
     /// The bug that is planted in this run, if any.
     pub plant: Option<Plant>,
+    /// The region that kills the process if it opens it.
+    pub poison: Poison,
     /// Collects the grants that processes receive, for the invariants.
     pub grants: Arc<Mutex<Vec<Grant>>>,
     /// The run's trace, to which a process logs why it ended.
@@ -158,6 +165,8 @@ impl Process {
             storage: common.storage.clone(),
             fencing: common.fencing,
             plant: common.plant,
+            poison: common.poison.clone(),
+            poisoned: Notify::new(),
             open: Mutex::default(),
             late: Mutex::default(),
             copies: copies.clone(),
@@ -183,6 +192,10 @@ impl Process {
         let server = Server::builder().add_service(KeyValueServer::new(service.clone()));
         tokio::select! {
             biased;
+            () = regions.poisoned.notified() => {
+                common.poison.record_kill();
+                Err("it has opened the poisoned region".to_owned())
+            }
             end = task.ended() => Err(format!("{end:?}")),
             end = server.serve_with_incoming(incoming) => Err(format!("it serves nobody: {end:?}")),
             () = regions.write(&keeper, &service) => Ok(()),
@@ -233,6 +246,9 @@ struct Regions {
     storage: Storage,
     fencing: bool,
     plant: Option<Plant>,
+    poison: Poison,
+    /// Ends the process.
+    poisoned: Notify,
     open: Mutex<BTreeSet<u64>>,
     /// Regions for which this process has already simulated a delayed take-over.
     late: Mutex<BTreeSet<u64>>,
@@ -340,6 +356,11 @@ impl RegionServer for Regions {
 
     async fn open(&self, region: RegionId, options: OpenOptions) -> Result<(), RegionError> {
         self.takes(20).await;
+        if self.poison.is_in(region.0) {
+            tokio::time::sleep(POISONED_LOAD).await;
+            self.poisoned.notify_one();
+            return std::future::pending().await;
+        }
         if options.kind == OpenAs::Leader {
             let claimed = self.storage.claim(region.0, options.epoch.0, self.process);
             claimed.map_err(|_| self.refusal(region))?;

@@ -25,6 +25,7 @@ pub mod net;
 pub mod operator;
 pub mod pairs;
 pub mod plant;
+pub mod poison;
 pub mod replica;
 pub mod report;
 pub mod run;

@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 use clap::ValueEnum as _;
-use metasrv_core::guard::Rule;
+use metasrv_core::guard::{Rule, Safeguard};
 
 use crate::plant::Plant;
 use crate::report::violated_invariant;
@@ -17,6 +17,8 @@ use crate::seeds::{Ended, Runs};
 pub enum Mutation {
     /// A safety rule is disabled.
     Without(Rule),
+    /// A rule that protects availability is disabled.
+    WithoutSafeguard(Safeguard),
     /// A mistake is planted.
     With(Plant),
 }
@@ -25,7 +27,8 @@ impl Mutation {
     /// Returns every mutation that the simulation must detect.
     pub fn all() -> impl Iterator<Item = Mutation> {
         let rules = Rule::SIMULATION.iter().copied().map(Mutation::Without);
-        rules.chain(Plant::ALL.into_iter().map(Mutation::With))
+        let safeguards = Safeguard::SIMULATION.iter().copied().map(Mutation::WithoutSafeguard);
+        rules.chain(safeguards).chain(Plant::ALL.into_iter().map(Mutation::With))
     }
 
     /// Parses the name of a rule or a mistake.
@@ -35,7 +38,9 @@ impl Mutation {
     pub fn named(name: &str) -> Result<Mutation, String> {
         let rule = Rule::ALL.iter().find(|rule| rule.name() == name);
         let plant = Plant::from_str(name, true).ok().map(Mutation::With);
-        let found = rule.map(|rule| Mutation::Without(*rule)).or(plant);
+        let safeguard = Safeguard::SIMULATION.iter().find(|rule| rule.name() == name).copied();
+        let found =
+            rule.map(|rule| Mutation::Without(*rule)).or(safeguard.map(Mutation::WithoutSafeguard)).or(plant);
         found.ok_or_else(|| format!("no rule and no mistake is called {name:?}"))
     }
 
@@ -43,6 +48,7 @@ impl Mutation {
     pub fn name(self) -> String {
         match self {
             Mutation::Without(rule) => rule.name().to_owned(),
+            Mutation::WithoutSafeguard(rule) => rule.name().to_owned(),
             Mutation::With(plant) => plant.name(),
         }
     }
@@ -51,6 +57,7 @@ impl Mutation {
     pub fn says(self) -> String {
         match self {
             Mutation::Without(rule) => rule.says().to_owned(),
+            Mutation::WithoutSafeguard(rule) => rule.says().to_owned(),
             Mutation::With(plant) => plant
                 .to_possible_value()
                 .and_then(|it| it.get_help().map(ToString::to_string))
@@ -61,7 +68,7 @@ impl Mutation {
     /// Returns the planted mistake, or `None` for a disabled rule.
     pub fn plant(self) -> Option<Plant> {
         match self {
-            Mutation::Without(_) => None,
+            Mutation::Without(_) | Mutation::WithoutSafeguard(_) => None,
             Mutation::With(plant) => Some(plant),
         }
     }
@@ -72,8 +79,22 @@ impl Mutation {
     /// The program was built without the feature `mutations`.
     pub fn begin(self) -> Result<(), String> {
         match self {
-            Mutation::Without(rule) => remove(rule),
             Mutation::With(_) => Ok(()),
+            #[cfg(feature = "mutations")]
+            Mutation::Without(rule) => {
+                metasrv_core::guard::remove(Some(rule));
+                Ok(())
+            }
+            #[cfg(feature = "mutations")]
+            Mutation::WithoutSafeguard(rule) => {
+                metasrv_core::guard::remove_safeguard(rule);
+                Ok(())
+            }
+            #[cfg(not(feature = "mutations"))]
+            _ => Err(format!(
+                "{} cannot be removed here: build with --features mutations, as `make mutations` does",
+                self.name()
+            )),
         }
     }
 }
@@ -92,21 +113,6 @@ pub fn first_violation(runs: &Runs, seeds: Range<u64>) -> Result<Option<(u64, St
         found == Ok(None)
     })?;
     found
-}
-
-#[cfg(feature = "mutations")]
-#[allow(clippy::unnecessary_wraps)]
-fn remove(rule: Rule) -> Result<(), String> {
-    metasrv_core::guard::remove(Some(rule));
-    Ok(())
-}
-
-#[cfg(not(feature = "mutations"))]
-fn remove(rule: Rule) -> Result<(), String> {
-    Err(format!(
-        "{} cannot be removed here: build with --features mutations, as `make mutations` does",
-        rule.name()
-    ))
 }
 
 #[cfg(test)]

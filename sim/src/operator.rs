@@ -12,8 +12,8 @@ use metasrv_client::{ClientError, MetaClient, MetaClientConfig, RouteCache, Rout
 use metasrv_proto::admin::{
     AnnounceRestartRequest, CancelProcedureRequest, ConfigureKeyspaceRequest, CordonNodeRequest,
     CreateKeyspaceRequest, CreateRegionsRequest, DrainNodeRequest, DropRegionRequest, FencingRequest,
-    KeyspaceSettings, MergeRequest, MigrateRegionRequest, RebalanceRequest, SetFollowersRequest,
-    SplitRequest,
+    KeyspaceSettings, MergeRequest, MigrateRegionRequest, RebalanceRequest, RetryRegionsRequest,
+    SetFollowersRequest, SplitRequest,
 };
 use metasrv_proto::key::place;
 use metasrv_proto::meta::Role;
@@ -30,6 +30,10 @@ use crate::trace::Trace;
 
 /// Deadline of each operator command.
 const LIMIT: Duration = Duration::from_secs(8);
+
+/// Time without a writer after which the operator retries a quarantined region. The first back-off is shorter, so this
+/// matters only if random kills have also hit the region's automatic retry.
+const RETRY_AFTER: Duration = Duration::from_secs(45);
 
 /// Name of the only keyspace in a run.
 pub const KEYSPACE: &str = "letters";
@@ -375,8 +379,15 @@ impl Operator {
             }
         }
         self.desk.settled.store(true, Ordering::Relaxed);
+        let mut retry_at = tokio::time::Instant::now() + RETRY_AFTER;
         loop {
-            let seen = check(client).await;
+            let (seen, now) = (check(client).await, tokio::time::Instant::now());
+            let region_ids = seen.as_ref().map(|seen| seen.not_writable.clone()).unwrap_or_default();
+            let is_over = seen.is_some() && region_ids.is_empty();
+            let retry = RetryRegionsRequest { region_ids, reason: "calm".to_owned() };
+            if is_over || (now >= retry_at && operations.retry_regions(retry).await.is_ok()) {
+                retry_at = now + RETRY_AFTER;
+            }
             *locked(&self.desk.check) = seen;
             tokio::time::sleep(Duration::from_millis(500)).await;
         }

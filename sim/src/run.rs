@@ -1,5 +1,7 @@
 //! Runs one seed: injects faults, checks every invariant after each tick, and then requires the cluster to recover.
 
+mod containment;
+
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Once, PoisonError};
@@ -233,6 +235,9 @@ impl Run {
         self.phase("followers", Run::place_copies)?;
         self.phase("balancing", Run::balance)?;
         self.phase("rest", Run::rest)?;
+        if self.seed % 4 == 2 {
+            self.phase("containment", Run::contain)?;
+        }
         for at in 0..self.invariants.len() {
             let invariant = &mut self.invariants[at];
             let name = invariant.name();

@@ -24,6 +24,7 @@ use crate::mutation::Mutation;
 use crate::net::Net;
 use crate::operator::{Desk, Operator};
 use crate::plant::Plant;
+use crate::poison::Poison;
 use crate::replica::{self, ETCD_PORT, PORT, PREFIX};
 use crate::settings::{Settings, draw_rate};
 use crate::storage::Storage;
@@ -77,6 +78,8 @@ pub struct World {
     pub etcd: ModelEtcd,
     /// The storage of all regions.
     pub storage: Storage,
+    /// The region that kills processes, if any.
+    pub poison: Poison,
     /// The state that is shared with the operator's process.
     pub desk: Arc<Desk>,
     /// The datanode processes that exist now, running or paused.
@@ -115,6 +118,7 @@ impl World {
             trace,
             etcd,
             storage,
+            poison: Poison::default(),
             desk: Arc::new(Desk::default()),
             processes: Vec::new(),
             disturbed: BTreeMap::new(),
@@ -211,8 +215,12 @@ impl World {
             if self.settings.plant == Some(Plant::SuspendUncounted) {
                 self.machines[index].host.lose(TICK);
             }
+            let kills = self.poison.kills();
             if self.machines[index].host.run(now, end) {
                 let name = self.machines[index].host.name().to_owned();
+                if self.poison.kills() > kills {
+                    self.disturbed.insert(name.clone(), now);
+                }
                 self.gone(&name);
                 if !name.ends_with('b') {
                     self.after(RESTART, Action::Start(name));
@@ -396,6 +404,7 @@ impl World {
                     fencing: self.settings.fencing,
                     follows: self.settings.followers > 0,
                     plant: self.settings.plant,
+                    poison: self.poison.clone(),
                     grants: Arc::clone(&self.grants),
                     trace,
                 };

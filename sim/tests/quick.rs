@@ -6,7 +6,7 @@
 
 use std::process::{Command, Output};
 
-use metasrv_core::guard::Rule;
+use metasrv_core::guard::{Rule, Safeguard};
 use metasrv_sim::mutation::Mutation;
 
 /// Runs the simulator, and returns its result and its standard output. Also prints its standard error.
@@ -63,13 +63,15 @@ fn rows(heading: &str) -> Vec<(String, String)> {
 fn the_book_lists_every_mutation() {
     let simulated = Mutation::all().map(|mutation| (format!("`{}`", mutation.name()), mutation.says()));
     assert_eq!(rows("Mutations of the simulation"), simulated.collect::<Vec<_>>());
-    let tested = Rule::TESTS.iter().map(|rule| (format!("`{}`", rule.name()), rule.says().to_owned()));
+    let safeguards = Safeguard::TESTS.iter().map(|rule| (rule.name(), rule.says()));
+    let rules: Vec<_> = Rule::TESTS.iter().map(|rule| (rule.name(), rule.says())).chain(safeguards).collect();
+    let tested = rules.iter().map(|(name, says)| (format!("`{name}`"), (*says).to_owned()));
     assert_eq!(rows("Mutations of the unit tests"), tested.collect::<Vec<_>>());
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/mutations-of-tests.sh");
     let script = std::fs::read_to_string(script).unwrap();
     let tried: Vec<&str> =
         script.lines().filter_map(|line| line.strip_prefix("try ")?.split(' ').next()).collect();
-    assert_eq!(tried, Rule::TESTS.iter().map(|rule| rule.name()).collect::<Vec<_>>());
+    assert_eq!(tried, rules.iter().map(|(name, _)| *name).collect::<Vec<_>>());
 }
 
 mod sampled {
