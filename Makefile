@@ -73,7 +73,7 @@ help:
 	@echo '  make scale              create, list and drain 100,000 regions on 100 datanodes'
 	@echo '  make chaos              inject real faults and measure the pauses; ROUNDS=5 sets the rounds of each fault'
 	@echo '                          FAULT=leader-kill selects one fault. These prefixes select a group:'
-	@echo '                          leader-, etcd-, region-, keyspace-, fleet-, follower-, disaster-, mixed (tests/README.md)'
+	@echo '                          leader-, etcd-, region-, keyspace-, fleet-, follower-, disaster-, contain-, mixed (tests/README.md)'
 	@echo '  make sharding           simulate sharding by load in virtual time; ARGS="--seeds 3" runs fewer seeds'
 	@echo 'Verify the protocol'
 	@echo '  make model              model-check the protocol, then remove each rule; ARGS=--steps prints the traces'

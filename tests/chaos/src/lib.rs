@@ -5,10 +5,12 @@
 //! - faults, which are made of the outages in [`world::outage`],
 //! - the [`check`] of the recorded requests.
 //!
-//! The modules [`mixed`], [`leader`], [`region`], [`keyspace`], [`fleet`], [`follower`] and [`disaster`] are the runs.
+//! The modules [`mixed`], [`leader`], [`region`], [`keyspace`], [`fleet`], [`follower`], [`disaster`] and [`contain`] are
+//! the runs. [`status`] judges `metactl status` during each of them.
 //! tests/README.md describes them.
 
 pub mod check;
+pub mod contain;
 pub mod disaster;
 pub mod fleet;
 pub mod follower;
@@ -18,6 +20,7 @@ pub mod mixed;
 pub mod order;
 pub mod region;
 pub mod report;
+pub mod status;
 pub mod storage;
 pub mod workload;
 pub mod world;

@@ -2,14 +2,16 @@
 //!
 //! The exit code says whether safety held. A missed time target is only reported.
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use clap::Parser as _;
 use futures_util::future::{LocalBoxFuture, select_all};
 use metasrv_chaos::order::{Kind, Options, Order};
+use metasrv_chaos::status::long_fault::{self, LongFault};
 use metasrv_chaos::storage::StorageKind;
 use metasrv_chaos::world::network;
-use metasrv_chaos::{disaster, fleet, follower, keyspace, leader, mixed, region};
+use metasrv_chaos::{contain, disaster, fleet, follower, keyspace, leader, mixed, region, status};
 use metasrv_tests::figures::Figures;
 use metasrv_tests::machine;
 use rustix::process::{Resource, getrlimit};
@@ -65,6 +67,8 @@ struct Plan {
     runs: Vec<LocalBoxFuture<'static, (Figures, bool)>>,
     /// The names of all faults, selected or not.
     names: Vec<&'static str>,
+    /// The storages of the selected runs.
+    storages: BTreeSet<StorageKind>,
 }
 
 impl Plan {
@@ -81,6 +85,18 @@ impl Plan {
         plan.add(options, fleet::run::run)?;
         plan.add(options, follower::run::run)?;
         plan.add(options, disaster::run)?;
+        plan.add(options, contain::run)?;
+        if options.quick || plan.runs.is_empty() {
+            plan.add(options, long_fault::run)?;
+        } else {
+            let (storages, options) = (plan.storages.iter().copied().collect(), options.clone());
+            let order = Order { faults: LongFault::ALL.to_vec(), storages, options };
+            plan.runs.push(Box::pin(async move { long_fault::run(&order).await }));
+        }
+        plan.runs.extend(
+            (!plan.runs.is_empty()).then(|| Box::pin(async { status::report() }) as LocalBoxFuture<'_, _>),
+        );
+        options.plant_status.into_iter().for_each(status::plant);
         if plan.runs.is_empty() {
             return Err(format!(
                 "no fault begins with {:?}; there are {}",
@@ -103,6 +119,7 @@ impl Plan {
             return Ok(());
         }
         order.storages.iter().copied().try_for_each(StorageKind::check_tools)?;
+        self.storages.extend(&order.storages);
         if F::IS_ISOLATED {
             network::check_tools()?;
             network::remove_leftovers();

@@ -2,13 +2,14 @@
 
 use metasrv_tests::shard::replication::Standby;
 
+use crate::status::PlantedStatus;
 use crate::storage::StorageKind;
 
 /// The command line of `chaos`.
 #[derive(Clone, Default, Debug, clap::Parser)]
 #[command(about = "Inject real faults, check safety, and measure the pauses")]
 pub struct Options {
-    /// A fault, or a prefix such as `leader-`, `etcd-`, `region-`, `keyspace-`, `fleet-`, `follower-` or `disaster-`; or `mixed` [default: all]
+    /// A fault, or a prefix such as `leader-`, `etcd-`, `region-`, `keyspace-`, `fleet-`, `follower-`, `disaster-` or `contain-`; or `mixed` [default: all]
     #[arg(long, default_value = "", hide_default_value = true)]
     pub fault: String,
     /// Rounds of each fault
@@ -29,6 +30,9 @@ pub struct Options {
     /// Undo one acknowledged put in the storage. The run must then fail
     #[arg(long)]
     pub plant_lost_write: bool,
+    /// Replace the result of `metactl status`. A full run must then fail
+    #[arg(long)]
+    pub plant_status: Option<PlantedStatus>,
     /// For `mixed`: the seed of the first round's schedule [default: random]
     #[arg(long)]
     pub seed: Option<u64>,

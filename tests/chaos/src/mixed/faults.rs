@@ -203,6 +203,13 @@ async fn interrupt(at: &Attempt<'_>, change: Change) -> Result<String, String> {
         if random & 2 == 0 { Duration::from_millis((random as u64 >> 2) % 12) } else { COMMAND_TIMEOUT };
     let (right, left) = find_bound(at, change)?;
     let target = at.owner(left)?;
+    // The outage may begin before a refusal arrives. Repeating it for a quarantined region would prolong the quarantine.
+    let regions =
+        at.meta.admin().with_deadline(COMMAND_TIMEOUT).list_regions(None).await.map_err(text)?.regions;
+    let ids = [at.client.locate(&left.key)?.region_id, at.client.locate(&right.key)?.region_id];
+    if let Some(region) = regions.iter().find(|region| ids.contains(&region.region_id) && !region.writable) {
+        return Err(format!("region {} is not writable", region.region_id));
+    }
     let request = request_change(at, change, right).shared();
     if let Ok(Err(refusal)) = timeout(delay, request.clone()).await {
         return Err(refusal);

@@ -91,7 +91,8 @@ fn append_puts(folder: &Path, prefix: &str, numbers: Range<u64>) -> io::Result<(
     file.flush()
 }
 
-fn newest_segment(folder: &Path) -> io::Result<PathBuf> {
+/// Returns the file of the highest epoch in a region's folder.
+pub(crate) fn newest_segment(folder: &Path) -> io::Result<PathBuf> {
     let epoch = |path: &Path| path.file_name()?.to_str()?.strip_suffix(".log")?.parse::<u64>().ok();
     let paths = std::fs::read_dir(folder)?.flatten().map(|entry| entry.path());
     let newest = paths.filter_map(|path| Some((epoch(&path)?, path))).max();

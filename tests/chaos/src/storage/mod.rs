@@ -105,6 +105,17 @@ impl std::fmt::Display for StorageKind {
     }
 }
 
+/// A wrong setting of the reference datanode.
+#[derive(Clone, Copy, Debug)]
+pub enum Mistake {
+    /// The datanode advertises this port of loopback, on which nothing listens.
+    AdvertisedPort(u16),
+    /// The datanode looks for metasrv at this port of loopback, on which nothing listens.
+    MetasrvPort(u16),
+    /// The directory of the storage is read-only, in a mount namespace of the datanode.
+    ReadOnlyMount,
+}
+
 /// The settings of a datanode that do not depend on the storage.
 pub struct Launch<'a> {
     /// The datanode's id.
@@ -117,6 +128,8 @@ pub struct Launch<'a> {
     pub server: String,
     /// The place of the storage: [`LIVE`], or that of a copy.
     pub storage_place: &'a str,
+    /// The wrong setting, if any.
+    pub mistake: Option<Mistake>,
     /// The network namespace to run in.
     pub namespace: Option<&'a str>,
     /// The working directory, which also gets the log.
@@ -128,17 +141,33 @@ pub struct Launch<'a> {
 impl Launch<'_> {
     fn start(&self, program: &str, arguments: Vec<String>, environment: &[(String, String)]) -> Process {
         let name = format!("datanode-{}", self.id);
-        Process::start_with(self.namespace, environment, &name, &binary(program), arguments, self.directory)
+        let (program, arguments) = match self.mistake {
+            Some(Mistake::ReadOnlyMount) => {
+                let script = format!("mount --bind -o ro {0} {0} && exec \"$0\" \"$@\"", self.storage_place);
+                let words =
+                    ["--mount", "sh", "-c", &script, &binary(program).to_string_lossy()].map(str::to_owned);
+                ("unshare".into(), [words.into(), arguments].concat())
+            }
+            _ => (binary(program), arguments),
+        };
+        Process::start_with(self.namespace, environment, &name, &program, arguments, self.directory)
     }
 
     /// Starts `datanode run`, with the flags and variables that select its storage.
     fn start_reference(&self, storage: Vec<String>, environment: &[(String, String)]) -> Process {
-        let Launch { id, addr, metasrv, .. } = self;
+        let Launch { id, addr, .. } = self;
+        let metasrv = match self.mistake {
+            Some(Mistake::MetasrvPort(port)) => format!("127.0.0.1:{port}"),
+            _ => self.metasrv.clone(),
+        };
         let line =
             format!("run --node-id={id} --metasrv={metasrv} --grpc-addr={addr} --data=datanode-{id}.data");
         let mut arguments: Vec<String> = line.split(' ').map(str::to_owned).chain(storage).collect();
         arguments.extend(self.namespace.map(|_| format!("--host=host-{id}")));
         arguments.extend(self.setup.is_supervised.then(|| "--supervised".to_owned()));
+        if let Some(Mistake::AdvertisedPort(port)) = self.mistake {
+            arguments.push(format!("--advertise-addr=127.0.0.1:{port}"));
+        }
         self.start("datanode", arguments, environment)
     }
 }

@@ -16,6 +16,7 @@ use tonic::{Code, Status};
 use super::registers::{Register, registers_of};
 use super::{KEYSPACES, Key, lock};
 use crate::check::history::{Action, Destination, Operation, Outcome, Recording};
+use crate::status::evidence::Evidence;
 use crate::text;
 use crate::world::World;
 
@@ -47,6 +48,7 @@ pub struct Client {
     /// The requests of all clients of the run.
     pub recording: Arc<Mutex<Recording>>,
     origin: BootTime,
+    evidence: Arc<Mutex<Evidence>>,
     routers: Vec<Router>,
     channels: Arc<Mutex<HashMap<Arc<str>, Channel>>>,
 }
@@ -64,6 +66,7 @@ impl Client {
             timeout: TIMEOUT,
             recording: Arc::default(),
             origin: world.origin,
+            evidence: Arc::clone(&world.watch.evidence),
             routers,
             channels: Arc::default(),
         })
@@ -89,7 +92,7 @@ impl Client {
     /// Puts a new value, at `first` if that route does not refuse it. The router retries only refused attempts. Each attempt has
     /// its own value, so a refused attempt that takes effect is detected even if a later attempt succeeds.
     pub async fn put(&self, key: &Key, first: Option<Route>) -> Result<(), CallError> {
-        let mut last = None;
+        let (began, mut last) = (now(), None);
         let mut send = |route: Route| {
             let (attempt, response) = self.send_put(key, route);
             if let Some(previous) = last.replace(attempt) {
@@ -105,13 +108,17 @@ impl Client {
         if let (Err(CallError::TimedOut { .. } | CallError::Busy { .. }), Some(last)) = (&result, last) {
             lock(&self.recording).conclude(key, last, Outcome::Refused, self.elapsed());
         }
+        lock(&self.evidence).record(key, began, result.is_ok(), now());
         result.map(drop)
     }
 
     /// Like [`Client::put`], but also retries after an unknown outcome. Returns the writer that acknowledged the put.
     pub async fn put_idempotent(&self, key: &Key) -> Result<Destination, CallError> {
-        let send = |route| self.send_put(key, route).1;
-        self.routers[key.keyspace].call_idempotent(key.name.as_bytes(), self.timeout, send).await
+        let (began, send) = (now(), |route| self.send_put(key, route).1);
+        let result =
+            self.routers[key.keyspace].call_idempotent(key.name.as_bytes(), self.timeout, send).await;
+        lock(&self.evidence).record(key, began, result.is_ok(), now());
+        result
     }
 
     /// Stores a value without recording the put.

@@ -23,7 +23,8 @@ use metasrv_tests::wait::{now, reach};
 use tempfile::TempDir;
 
 use self::network::Network;
-use crate::storage::{LIVE, Launch, Storage, StorageKind};
+use crate::status::Watch;
+use crate::storage::{LIVE, Launch, Mistake, Storage, StorageKind};
 use crate::text;
 
 /// Number of etcd members, and of replicas, in an isolated world.
@@ -69,6 +70,8 @@ pub struct Datanode {
     pub addr: String,
     /// The place of the storage at the next start.
     pub storage_place: &'static str,
+    /// The wrong setting of the next start.
+    pub mistake: Option<Mistake>,
     place: Place,
     process: Option<Process>,
     storage_proxy: Option<Proxy>,
@@ -76,6 +79,8 @@ pub struct Datanode {
 
 /// A running cluster. Dropping it kills the processes in the order of the fields.
 pub struct World {
+    /// Compares `status` with the puts of the clients.
+    pub watch: Watch,
     /// The datanodes, in the order of their ids.
     pub datanodes: Vec<Datanode>,
     /// The storage under test.
@@ -127,6 +132,7 @@ impl World {
             replicas.push(Replica::new_at(place.clone(), &format!("metasrv-{index}"), arguments.clone()));
         }
         let mut world = World {
+            watch: Watch::start(replicas.iter().map(Replica::addr).collect()),
             datanodes: Vec::new(),
             storage,
             metasrv_proxy: match proxy_port {
@@ -174,19 +180,28 @@ impl World {
             None => None,
         };
         let addr = format!("{}:{}", place.host, free_port());
-        self.datanodes.push(Datanode { id, addr, storage_place: LIVE, place, process: None, storage_proxy });
+        self.datanodes.push(Datanode {
+            id,
+            addr,
+            storage_place: LIVE,
+            mistake: None,
+            place,
+            process: None,
+            storage_proxy,
+        });
         self.start_datanode(self.datanodes.len() - 1);
         Ok(())
     }
 
     fn start_datanode(&mut self, index: usize) {
-        let Datanode { id, addr, storage_place, place, storage_proxy, .. } = &self.datanodes[index];
+        let Datanode { id, addr, storage_place, mistake, place, storage_proxy, .. } = &self.datanodes[index];
         let launch = Launch {
             id: *id,
             addr,
             metasrv: self.metasrv_proxy.as_ref().map_or_else(|| self.addrs().join(","), Proxy::addr),
             server: storage_proxy.as_ref().map(Proxy::addr).or(self.storage.server()).unwrap_or_default(),
             storage_place,
+            mistake: *mistake,
             namespace: place.namespace.as_deref(),
             directory: self.directory.path(),
             setup: &self.setup,

@@ -1,0 +1,118 @@
+//! Compares `metactl status` with what the clients see, in every world of a run.
+//!
+//! Most faults are too short to score, so each full run ends with one round of [`long_fault`].
+
+pub mod evidence;
+pub mod long_fault;
+
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use metasrv_tests::figures::Figures;
+use metasrv_tests::metactl;
+use metasrv_tests::wait::now;
+use tokio::task::JoinSet;
+
+use self::evidence::{Evidence, Finding};
+use crate::workload::lock;
+
+/// Pause between two comparisons.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// A wrong status that the comparison must detect.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub enum PlantedStatus {
+    /// Always exits with 0
+    Healthy,
+    /// Always reports a region without a writer
+    Unhealthy,
+}
+
+/// The time in which a finding applied, and the part of it in which `status` said the opposite.
+#[derive(Clone, Copy)]
+struct Score {
+    compared: Duration,
+    wrong: Duration,
+}
+
+/// The scores of all worlds, indexed by [`Finding`].
+static SCORES: Mutex<[Score; 2]> = Mutex::new([Score { compared: Duration::ZERO, wrong: Duration::ZERO }; 2]);
+
+static PLANTED: OnceLock<PlantedStatus> = OnceLock::new();
+
+/// Replaces the result of `status` for the rest of the process.
+pub fn plant(status: PlantedStatus) {
+    PLANTED.get_or_init(|| status);
+}
+
+/// Prints the figures of all worlds so far. Returns them, and whether `status` was never wrong.
+pub fn report() -> (Figures, bool) {
+    let (mut figures, [failing, working]) = (Figures::default(), *lock(&SCORES));
+    for (name, time) in [
+        ("long_failure_seconds", failing.compared),
+        ("false_healthy_seconds", failing.wrong),
+        ("long_success_seconds", working.compared),
+        ("false_alarm_seconds", working.wrong),
+    ] {
+        figures.add(name, time.as_secs_f64().ceil(), "s");
+    }
+    (figures, failing.wrong.is_zero() && working.wrong.is_zero())
+}
+
+/// The comparison in one world. It ends on drop.
+pub struct Watch {
+    /// The outcomes of the clients' puts.
+    pub evidence: Arc<Mutex<Evidence>>,
+    _task: JoinSet<()>,
+}
+
+impl Watch {
+    /// Runs `status` only while a finding applies, so that it disturbs no measurement of a short fault.
+    pub fn start(replicas: Vec<String>) -> Watch {
+        let (evidence, mut task) = (Arc::<Mutex<Evidence>>::default(), JoinSet::new());
+        let shared = Arc::clone(&evidence);
+        task.spawn(async move {
+            loop {
+                let began = now();
+                tokio::time::sleep(INTERVAL).await;
+                let Some(finding) = lock(&shared).finding(now()) else { continue };
+                let contradiction = contradiction(finding, &replicas).await;
+                // A put that was in flight may have ended the finding.
+                tokio::time::sleep(INTERVAL).await;
+                if lock(&shared).finding(now()) == Some(finding) {
+                    let score = &mut lock(&SCORES)[finding as usize];
+                    score.compared += now().since(began);
+                    if let Some(status) = contradiction {
+                        eprintln!("error: the clients see {finding:?}, but status says: {status}");
+                        score.wrong += now().since(began);
+                    }
+                }
+            }
+        });
+        Watch { evidence, _task: task }
+    }
+}
+
+/// Returns the summary of `status` if it contradicts the finding.
+async fn contradiction(finding: Finding, replicas: &[String]) -> Option<String> {
+    let (is_healthy, lacks_writers, summary) = match PLANTED.get() {
+        Some(planted) => (
+            *planted == PlantedStatus::Healthy,
+            *planted == PlantedStatus::Unhealthy,
+            format!("{planted:?} (planted)"),
+        ),
+        None => {
+            let run =
+                metactl::run(metactl::command(&format!("status -o json --metasrv {}", replicas.join(","))))
+                    .await;
+            let json: serde_json::Value = serde_json::from_str(&run.data).unwrap_or_default();
+            let counts = ["regions_without_writer", "regions_in_doubt"].map(|field| json[field].as_u64());
+            (run.code == 0, counts.iter().any(|count| *count > Some(0)), json["summary"].to_string())
+        }
+    };
+    match finding {
+        Finding::KeyFails => is_healthy,
+        Finding::AllWork => lacks_writers,
+    }
+    .then_some(summary)
+}
