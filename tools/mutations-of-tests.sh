@@ -102,7 +102,7 @@ try SuspectsOpenApart metasrv-core quarantine
 try OtherDeathsExcuse metasrv-core quarantine
 try LastDatanodeIsSpared metasrv-control fleet::quarantine::without_a_supervisor
 try QuarantineIsStored metasrv-control fleet::quarantine::a_new_leader
-try CopiesWaitForWriter metasrv-control fleet::quarantine::followers_are_held
+try CopiesWaitForWriter metasrv-control fleet::quarantine::a_new_follower_waits
 try CopiesQuarantine metasrv-control fleet::quarantine::a_copy_that
 try FailuresQuarantine metasrv-control fleet::quarantine::damaged_regions
 try ReachedPortsAreStored metasrv-control fleet::impairment::ports_that_an_earlier

@@ -1,5 +1,7 @@
 //! Room for the next failover, and datanodes that fail together.
 
+use std::time::Duration;
+
 use metasrv_base::conditions::Kind;
 use metasrv_proto::admin::AutoSharding;
 use metasrv_proto::meta::NodeInfo;
@@ -33,8 +35,11 @@ async fn a_region_that_cannot_fail_over_pauses_no_balancing() {
 #[tokio::test(start_paused = true)]
 async fn no_region_goes_to_a_datanode_that_fails_a_moment_later() {
     let mut world = fenced(6).await;
+    // Datanode 2 freezes just after a heartbeat. When datanode 1 dies, the next one is overdue, but not by enough
+    // for a suspicion.
+    tokio::time::sleep(Duration::from_millis(100)).await;
     world.machine(2, |machine| machine.is_frozen = true);
-    tokio::time::sleep(std::time::Duration::from_millis(1_600)).await;
+    tokio::time::sleep(Duration::from_millis(1_200)).await;
     world.kill(1);
     world.wait_until(20, |world| world.regions_of(1).is_empty()).await;
     let failovers = world.failovers().await;
@@ -43,11 +48,11 @@ async fn no_region_goes_to_a_datanode_that_fails_a_moment_later() {
 
 #[tokio::test(start_paused = true)]
 async fn the_brake_counts_datanodes_whose_regions_have_just_moved() {
-    let world = fenced(6).await;
-    for id in 1..=4 {
-        world.machine(id, |machine| machine.is_frozen = true);
+    let mut world = fenced(6).await;
+    for id in 1..=3 {
+        world.kill(id);
         sleep(1).await;
     }
-    sleep(5).await;
+    assert_eq!([1, 2, 3].map(|id| world.regions_of(id).is_empty()), [true, true, false]);
     assert_eq!(world.events("brake_engaged").await.len(), 1);
 }

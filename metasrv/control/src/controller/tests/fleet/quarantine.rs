@@ -83,6 +83,21 @@ async fn followers_are_held_back_with_their_region() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_new_follower_waits_until_the_writer_has_survived_the_region() {
+    let mut world = World::followed(Installation::NewWithFencing, 6, 1, 4).await;
+    let (region, spec) = (world.regions_of(1)[0], world.machine(1, |machine| machine.spec.clone()));
+    let is_followed = |world: &World| {
+        (1..=6).any(|id| world.machine(id, |machine| machine.datanode.followers.contains_key(&region)))
+    };
+    world.kill(1);
+    world.wait_until(5, |world| world.writable().contains(&region)).await;
+    world.start(1, spec);
+    sleep(2).await;
+    assert!(!is_followed(&world));
+    world.wait_until(10, is_followed).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_copy_that_kills_a_small_datanode_is_held_back() {
     let mut world = World::followed(Installation::NewWithFencing, 2, 1, 1).await;
     let (region, spec) = (world.regions_of(1)[0], world.machine(2, |machine| machine.spec.clone()));
