@@ -76,6 +76,8 @@ struct Inputs {
     reconnecting: BTreeSet<ClusterId>,
     is_held: bool,
     claimed: BTreeSet<RegionId>,
+    /// The regions that their datanodes cannot open. Such a failure can end without a change of the route.
+    failed: BTreeSet<RegionId>,
     preloads: BTreeMap<RegionId, Preload>,
     avoided: BTreeSet<(RegionId, NodeId)>,
     keyspaces: Arc<BTreeMap<u64, KnownKeyspace>>,
@@ -155,6 +157,7 @@ impl FollowerMonitor {
             is_held: cx.settings.maintenance()
                 || !matches!(cx.brake_decision(now), BrakeDecision::Proceed { .. }),
             claimed: cx.claims.regions(),
+            failed: BTreeSet::new(),
             preloads: cx.followers.preloads.clone(),
             avoided: self.avoided.keys().copied().collect(),
             keyspaces: leader.ready_keyspaces(),
@@ -172,6 +175,7 @@ impl FollowerMonitor {
                 let nonce = node.holder.current().map_or(0, |process| process.nonce);
                 let versions = [nonce, node.regions.revision(), reports.version];
                 inputs.version = versions.into_iter().fold(inputs.version, u64::wrapping_add);
+                inputs.failed.extend(node.failures.keys().filter(|id| node.failure(**id).is_some()));
                 inputs.reconnecting.extend((contact == Contact::Awaited).then_some(cluster));
                 if contact == Contact::Heard && !reports.copies.is_empty() {
                     max_lag_ms = reports.max_lag_ms.max(max_lag_ms);

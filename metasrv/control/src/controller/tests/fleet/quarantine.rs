@@ -20,6 +20,10 @@ async fn retry(world: &World, region: RegionId) -> Vec<u64> {
     world.send(request).await.unwrap().region_ids
 }
 
+fn is_followed(world: &World, region: RegionId) -> bool {
+    world.machines.running.lock().values().any(|machine| machine.datanode.followers.contains_key(&region))
+}
+
 async fn causes(world: &World) -> Vec<String> {
     world.status().await.1.into_iter().map(|(code, _)| code).collect()
 }
@@ -83,18 +87,27 @@ async fn followers_are_held_back_with_their_region() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn followers_return_when_a_quarantine_ends() {
+    let mut world = World::followed(Installation::NewWithFencing, 6, 1, 4).await;
+    let region = oversize(&world).await;
+    world.supervise(90, true).await;
+    world.change_leader().await;
+    sleep(20).await;
+    *world.machines.oversized.lock() = None;
+    retry(&world, region).await;
+    world.wait_until(10, |world| is_followed(world, region)).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_new_follower_waits_until_the_writer_has_survived_the_region() {
     let mut world = World::followed(Installation::NewWithFencing, 6, 1, 4).await;
     let (region, spec) = (world.regions_of(1)[0], world.machine(1, |machine| machine.spec.clone()));
-    let is_followed = |world: &World| {
-        (1..=6).any(|id| world.machine(id, |machine| machine.datanode.followers.contains_key(&region)))
-    };
     world.kill(1);
     world.wait_until(5, |world| world.writable().contains(&region)).await;
     world.start(1, spec);
     sleep(2).await;
-    assert!(!is_followed(&world));
-    world.wait_until(10, is_followed).await;
+    assert!(!is_followed(&world, region));
+    world.wait_until(10, |world| is_followed(world, region)).await;
 }
 
 #[tokio::test(start_paused = true)]
