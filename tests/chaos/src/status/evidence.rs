@@ -65,4 +65,11 @@ impl Evidence {
         }
         self.successes.filter(|series| series.exceeds(LONG_SUCCESS, now)).map(|_| Finding::AllWork)
     }
+
+    /// Returns whether a finding from before `answered_at` still applies. A success must be newer than that, because a
+    /// round may stop its clients and then restart the datanodes.
+    pub fn confirms(&self, finding: Finding, answered_at: BootTime, now: BootTime) -> bool {
+        let is_current = finding == Finding::KeyFails || self.successes.is_some_and(|it| it.1 >= answered_at);
+        is_current && self.finding(now) == Some(finding)
+    }
 }

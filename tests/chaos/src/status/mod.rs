@@ -77,9 +77,10 @@ impl Watch {
                 tokio::time::sleep(INTERVAL).await;
                 let Some(finding) = lock(&shared).finding(now()) else { continue };
                 let contradiction = contradiction(finding, &replicas).await;
+                let answered_at = now();
                 // A put that was in flight may have ended the finding.
                 tokio::time::sleep(INTERVAL).await;
-                if lock(&shared).finding(now()) == Some(finding) {
+                if lock(&shared).confirms(finding, answered_at, now()) {
                     let score = &mut lock(&SCORES)[finding as usize];
                     score.compared += now().since(began);
                     if let Some(status) = contradiction {
