@@ -17,7 +17,6 @@ EVERYTHING := --workspace --bins --tests --examples
 QUICK = $(shell sh tools/run-tests.sh --targets)
 
 # All release builds for measurements select the same packages, and each names the programs that it needs.
-# They do not select metasrv-tests, so its modules for system tests are not compiled.
 RELEASE := $(CARGO) build --release $(addprefix -p ,metasrv datanode-reference accounts metasrv-bench metasrv-chaos) \
 	--bin metasrv --bin metactl --bin datanode
 
