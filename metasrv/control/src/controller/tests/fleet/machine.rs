@@ -218,7 +218,14 @@ impl Machines {
         leader.on_heartbeat(&node, Some(process), &addr, Some(&spec.info), now, 1);
         leader.record_write_health(&node, process, Some(&machine.write_health(now)), now);
         let followers = FollowerSet { warming_up: !machine.is_ready, ..machine.datanode.follower_set(now) };
-        machine.is_ready |= leader.record_followers(&node, process, Some(&followers), false).is_ready;
+        // Like the SDK, send only the digest while nothing changes. A list in every heartbeat would start a follower
+        // pass each time, and hide an input that the monitor lacks.
+        let digest = FollowerSet { complete: false, followers: Vec::new(), ..followers.clone() };
+        let mut reply = leader.record_followers(&node, process, Some(&digest), false);
+        if reply.needs_list {
+            reply = leader.record_followers(&node, process, Some(&followers), false);
+        }
+        machine.is_ready |= reply.is_ready;
         leader.record_watched_reports(&node, process, &stats, now);
         if is_scheduled {
             stats.iter_mut().for_each(|stat| stat.wcus = (self.load_of.lock())(RegionId(stat.region_id)));
