@@ -27,8 +27,9 @@ use crate::node::Node;
 use crate::record::{RangeChange, Record, RecordedRange};
 use crate::records::{self, MAX_CONFLICTS, Swap, Versioned};
 use crate::region::{Claim, Region};
+use crate::salvage::{self, Damage};
 use crate::served::{self, Required};
-use crate::{engine, identity, salvage, sizes, take_over};
+use crate::{engine, identity, sizes, take_over};
 
 /// The time for which the results of [`prepare`] are used. They include the check for gaps in the log, which a follower that is
 /// promoted hours later must repeat.
@@ -175,13 +176,21 @@ async fn attempt(
             own.take().iter().for_each(|outdated| outdated.cancel());
             let acquired = match acquire(node, region, (&stored, head), required, &lead).await {
                 Err(Error::Missing { why, .. }) if request.loss_accepted => {
-                    salvage::replace_database(node, region, request, &stored, &why).await?
+                    salvage::replace_database(node, region, request, &stored, &Damage::Unopenable(why))
+                        .await?
                 }
                 Ok(Attempt::Done(claim)) if request.loss_accepted => {
                     match salvage::find_unreadable(node, region.id, &claim).await? {
                         Some(why) => {
                             claim.cancel();
-                            salvage::replace_database(node, region, request, &claim.stored, &why).await?
+                            salvage::replace_database(
+                                node,
+                                region,
+                                request,
+                                &claim.stored,
+                                &Damage::Table(why),
+                            )
+                            .await?
                         }
                         None => Attempt::Done(claim),
                     }

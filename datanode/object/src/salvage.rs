@@ -26,6 +26,14 @@ use crate::record::{Piece, Record};
 use crate::records::{self, Versioned};
 use crate::region::{Claim, Region};
 
+/// The damage that an open has found, with its description.
+pub(crate) enum Damage {
+    /// The database does not open. Its tables have not been checked.
+    Unopenable(String),
+    /// The database opens, but [`find_unreadable`] has found a damaged table.
+    Table(String),
+}
+
 /// Describes a table or block of an open database that cannot be read.
 pub(crate) async fn find_unreadable(
     node: &Node,
@@ -44,7 +52,7 @@ pub(crate) async fn replace_database(
     region: &Region,
     request: &OpenRequest,
     attempted: &Versioned,
-    why: &str,
+    damage: &Damage,
 ) -> Result<Attempt, Error> {
     let id = region.id;
     let stored = Some(records::load(node.bucket(), id).await?).filter(|stored| stored.version.is_some());
@@ -54,6 +62,7 @@ pub(crate) async fn replace_database(
     let Some(database) = stored.record.database.clone().filter(|_| is_same) else {
         return Ok(Attempt::Retry(Box::new(stored)));
     };
+    let (Damage::Unopenable(why) | Damage::Table(why)) = damage;
     tracing::warn!(region = %id, database, why, "replacing a damaged database");
     let own = Piece { database: database.clone(), span: Span::all() };
     // Each piece has the number of the last log object that is in its tables.
@@ -68,7 +77,7 @@ pub(crate) async fn replace_database(
         path: &database,
         manifest,
     });
-    if let Some(own) = &damaged
+    if let (Damage::Unopenable(_), Some(own)) = (damage, &damaged)
         && own.find_unreadable().await?.is_none()
     {
         damaged = None;
