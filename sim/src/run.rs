@@ -272,9 +272,7 @@ impl Run {
     /// Checks that faults of datagrams alone end no lease and move no region.
     fn stay(&mut self, length: Duration) -> Result<(), Broken> {
         let began = self.world.now + 8 * LOOK;
-        while self.world.now < began {
-            self.tick()?;
-        }
+        self.run_until(began)?;
         let routes = invariant::routes(&self.world);
         while Duration::from_nanos(self.world.now - began) < length {
             self.tick()?;
@@ -299,10 +297,7 @@ impl Run {
     /// Kills the leader, and cuts the power of a datanode that has regions. Requires a new leader and new writers within the
     /// documented time. Every run thus tests both kinds of failover, whatever faults its seed draws.
     fn lose(&mut self) -> Result<(), Broken> {
-        let settled = self.world.now + 8 * LOOK;
-        while self.world.now < settled {
-            self.tick()?;
-        }
+        self.run_until(self.world.now + 8 * LOOK)?;
         let routes = invariant::routes(&self.world);
         let (Some((leader, term)), Some((_, first))) = (self.world.leader(), routes.first()) else {
             return Err(broken("I14 progress", "nobody leads, or there is no region".to_owned()));
@@ -327,10 +322,7 @@ impl Run {
                 );
                 return Err(broken("I13 convergence", what));
             }
-            let next = self.world.now + LOOK / 5;
-            while self.world.now < next {
-                self.tick()?;
-            }
+            self.run_until(self.world.now + LOOK / 5)?;
         }
         self.world.act(&Action::Start(leader));
         self.world.act(&Action::Lighten(lost.clone()));
@@ -379,10 +371,7 @@ impl Run {
             if self.world.now > healed + bound {
                 return Err(broken("I13 convergence", what));
             }
-            let next = self.world.now + LOOK;
-            while self.world.now < next {
-                self.tick()?;
-            }
+            self.run_until(self.world.now + LOOK)?;
             missing = i13_converges::missing(&self.world);
         }
         self.healed_in = Duration::from_nanos(self.world.now - healed);
@@ -392,9 +381,7 @@ impl Run {
     /// Checks that the recovered and balanced cluster stays as it is.
     fn rest(&mut self) -> Result<(), Broken> {
         let (rest, migrations) = (self.world.now + 8 * LOOK, self.counts.migrations);
-        while self.world.now < rest {
-            self.tick()?;
-        }
+        self.run_until(rest)?;
         if self.counts.migrations > migrations {
             return Err(broken("I20 even", "the fleet was even, and then a region moved".to_owned()));
         }
@@ -417,10 +404,7 @@ impl Run {
             if self.world.now > deadline {
                 return Err(broken(i22_copies_converge::NAME, what));
             }
-            let next = self.world.now + LOOK;
-            while self.world.now < next {
-                self.tick()?;
-            }
+            self.run_until(self.world.now + LOOK)?;
         }
         Ok(())
     }
@@ -430,9 +414,7 @@ impl Run {
         let deadline = self.world.now + nanos(BALANCE_TIMEOUT);
         loop {
             let (next, migrations) = (self.world.now + nanos(2 * ROUND), self.counts.migrations);
-            while self.world.now < next {
-                self.tick()?;
-            }
+            self.run_until(next)?;
             let moving = (self.counts.migrations > migrations).then(|| "regions keep moving".to_owned());
             let missing =
                 i20_even::missing(&self.world).or(moving).or_else(|| i13_converges::missing(&self.world));
@@ -442,6 +424,14 @@ impl Run {
                 Some(_) => {}
             }
         }
+    }
+
+    /// Advances the world to `time`, in nanoseconds since the start of the run.
+    fn run_until(&mut self, time: u64) -> Result<(), Broken> {
+        while self.world.now < time {
+            self.tick()?;
+        }
+        Ok(())
     }
 
     fn tick(&mut self) -> Result<(), Broken> {

@@ -28,8 +28,8 @@ const MIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of runs of failures, and of damaged regions.
 const MAX_RECORDS: usize = 10_000;
 
-/// Maximum stored length of an error, in characters.
-const MAX_ERROR_CHARS: usize = 512;
+/// Maximum length of a reported error, in bytes.
+const MAX_ERROR_BYTES: usize = 512;
 
 /// The kind of a client's request. Each kind is judged by itself, because a storage can fail only one of them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -171,7 +171,7 @@ impl RequestLog {
     }
 
     fn record_failure(&self, key: (RegionId, RequestKind), error: &dyn Display) {
-        let (error, now) = (error.to_string().chars().take(MAX_ERROR_CHARS).collect(), Instant::now());
+        let (error, now) = (truncate_error(error.to_string()), Instant::now());
         let runs = &mut self.state().runs;
         if let Some(run) = runs.get_mut(&key) {
             (run.count, run.latest, run.error) = (run.count.saturating_add(1), now, error);
@@ -187,7 +187,7 @@ impl RequestLog {
     pub(crate) fn set_damage(&self, region: RegionId, epoch: Epoch, damage: Option<String>) {
         let damaged = &mut self.state().damaged;
         let since = damaged.remove(&region).map_or_else(Instant::now, |(_, known)| known.since);
-        if let Some(error) = damage.filter(|_| damaged.len() < MAX_RECORDS) {
+        if let Some(error) = damage.filter(|_| damaged.len() < MAX_RECORDS).map(truncate_error) {
             damaged.insert(region, (epoch, FailingRegion { since, has_no_success: false, error }));
         }
     }
@@ -226,6 +226,13 @@ impl RequestLog {
         }
         failing
     }
+}
+
+/// Cuts an error to the length that a heartbeat may report.
+pub(super) fn truncate_error(mut error: String) -> String {
+    let end = (0..=MAX_ERROR_BYTES).rev().find(|end| error.is_char_boundary(*end));
+    error.truncate(end.unwrap_or(0));
+    error
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use metasrv_proto::admin;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::lease::requests::{FailingRegion, RequestLog};
+use crate::lease::requests::{FailingRegion, RequestLog, truncate_error};
 use crate::lease::write_progress::WriteProgress;
 
 /// Number of equal results in a row on which metasrv acts.
@@ -25,9 +25,6 @@ const MAX_LISTED_REGIONS: usize = 64;
 
 /// Maximum number of rewound regions that wait for a heartbeat. Further ones are only logged.
 const MAX_REWOUND_REGIONS: usize = 1_000;
-
-/// Maximum length of a reported error, in bytes.
-const MAX_ERROR_BYTES: usize = 512;
 
 /// Whether a datanode can write, as it reports to metasrv. Returned by
 /// [`RegionAliveKeeper::write_health`](crate::RegionAliveKeeper::write_health).
@@ -99,7 +96,7 @@ impl HealthTracker {
 
     /// Counts the result of a check that began at `began`.
     pub(crate) fn record_check(&self, began: Instant, result: Result<(), String>) {
-        let error = result.err().map(truncate);
+        let error = result.err().map(truncate_error);
         let mut state = self.state();
         let previous = state.run.take();
         let has_flipped = previous.as_ref().is_some_and(|run| run.error.is_some()) != error.is_some();
@@ -130,7 +127,7 @@ impl HealthTracker {
     /// Replaces the error of a check that was counted as late, and has now failed with a cause.
     pub(crate) fn replace_error(&self, error: String) {
         if let Some(latest) = self.state().run.as_mut().and_then(|run| run.error.as_mut()) {
-            *latest = truncate(error);
+            *latest = truncate_error(error);
         }
     }
 
@@ -283,7 +280,7 @@ impl HealthTracker {
             regions: count(failing.len()),
             regions_without_success: count(failing.values().filter(|it| it.has_no_success).count()),
             for_ms: failing.values().map(|it| it.since).min().map_or(0, elapsed_ms),
-            error: truncate(first.error.clone()),
+            error: first.error.clone(),
         });
         (has_check || !stuck.is_empty() || !failing.is_empty() || requests_succeed).then(|| {
             admin::WriteHealth {
@@ -304,10 +301,4 @@ fn is_within(at: Option<Instant>, time: Duration) -> bool {
 
 fn elapsed_ms(since: Instant) -> u64 {
     u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)
-}
-
-fn truncate(mut error: String) -> String {
-    let end = (0..=MAX_ERROR_BYTES).rev().find(|end| error.is_char_boundary(*end));
-    error.truncate(end.unwrap_or(0));
-    error
 }

@@ -45,7 +45,7 @@ pub enum Service {
     Fails(Fault),
 }
 
-/// What the leader knows about the ports of a whole cluster. It decides what a failed probe means, because a
+/// Summary of the leader's port probes across one cluster. It decides what a failed probe means, because a
 /// firewall may block the leader alone.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 #[non_exhaustive]

@@ -52,8 +52,8 @@ pub struct Quarantined {
 impl Quarantine {
     /// Returns whether `node` must not be instructed to open the region now.
     pub(crate) fn delays_open(&self, node: &Node, region: RegionId, now: BootTime) -> bool {
-        let backs_off = self.failures.quarantined(region).is_some_and(|record| now < record.retry_at);
-        self.writers.is_waiting(&region) || (backs_off && node.failure(region).is_some())
+        self.writers.is_waiting(&region)
+            || (self.failures.is_backing_off(region, now) && node.failure(region).is_some())
     }
 
     fn copies_of(&self, region: RegionId) -> impl Iterator<Item = (&CopyKey, &CrashRecord)> {
@@ -216,6 +216,7 @@ impl Leader {
 
     /// Observes all watched regions. Returns their number, and the regions that their datanodes may open now.
     pub fn advance_quarantine(&self, now: BootTime) -> (usize, Vec<(RegionId, NodeKey)>) {
+        // Observing locks node entries, which must be locked before the quarantine. So it works on a copy.
         let (writers, copies) = {
             let state = self.quarantine.lock();
             (state.writers.records().clone(), state.copies.records().clone())
@@ -342,8 +343,7 @@ impl Leader {
     /// Returns whether the quarantine lets a region leave its live datanode now.
     pub fn may_fail_over(&self, region: RegionId, now: BootTime) -> bool {
         let state = self.quarantine.lock();
-        !state.writers.is_waiting(&region)
-            && state.failures.quarantined(region).is_none_or(|it| now >= it.retry_at)
+        !state.writers.is_waiting(&region) && !state.failures.is_backing_off(region, now)
     }
 
     /// Returns the failures of a region that has failed on several datanodes.

@@ -5183,8 +5183,8 @@ pub struct DatanodeStatusResponse {
     /// Whether metasrv has found that this datanode came back with another storage. It is then not ready.
     #[prost(bool, tag = "11")]
     pub storage_changed: bool,
-    /// What this process has not shown yet since its start, such as an answer from metasrv. It is then not ready, and
-    /// `warming_up` is true. Empty afterwards.
+    /// The reason why this process has not passed its first readiness check, such as a missing answer from metasrv.
+    /// While it is set, `warming_up` is true.
     #[prost(string, tag = "12")]
     pub not_ready: ::prost::alloc::string::String,
 }

@@ -76,9 +76,7 @@ impl Run {
         let (deadline, mut since) = (self.world.now + nanos(TIMEOUT), self.world.now);
         while self.world.now < since + nanos(STABLE) {
             let (next, kills) = (self.world.now + LOOK, self.world.poison.kills());
-            while self.world.now < next {
-                self.tick()?;
-            }
+            self.run_until(next)?;
             match (self.world.poison.kills(), missing(&self.world)) {
                 (now, _) if now > MAX_KILLS => {
                     return Err(broken(NAME, format!("one region has killed {now} processes")));

@@ -63,6 +63,11 @@ impl Failures {
         self.get(region).filter(|record| record.is_quarantined())
     }
 
+    /// Returns whether the region is quarantined and its next retry is not due.
+    pub fn is_backing_off(&self, region: RegionId, now: BootTime) -> bool {
+        self.quarantined(region).is_some_and(|record| now < record.retry_at)
+    }
+
     /// Records that a datanode cannot serve a region. Returns whether that has quarantined the region.
     pub fn record(&mut self, region: RegionId, node: NodeId, now: BootTime) -> bool {
         let is_full = self.records.len() >= MAX_RECORDS && !self.records.contains_key(&region);

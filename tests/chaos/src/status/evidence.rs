@@ -16,7 +16,7 @@ const LONG_SUCCESS: Duration = Duration::from_secs(60);
 /// The longest time between two outcomes of one series. After a longer pause, nobody knows what a put would have met.
 const MAX_PAUSE: Duration = Duration::from_secs(5);
 
-/// What the clients have seen for long enough that `status` must agree.
+/// A lasting outcome of client puts, which `metactl status` must not contradict.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Finding {
     /// Every put of one key has failed for over 15 s.
