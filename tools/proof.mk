@@ -1,7 +1,9 @@
 # The model checker, the simulation and the mutations. The Makefile includes this file, and defines CARGO, TARGET and STAGE.
 
+PROOF_PARTS := model seeds interruptions mutations unit-mutations
+
 .PHONY: proof-programs sim interruptions model sharding mutations mutations-of-model mutations-of-sim mutations-of-tests \
-	deep-proof $(foreach part,model runs mutations,deep-proof-$(part) proof-$(part)-programs)
+	deep-proof $(foreach part,$(PROOF_PARTS),deep-proof-$(part) proof-$(part)-programs)
 
 # Number of seeds in `make sim`.
 SEEDS ?= 200
@@ -11,6 +13,9 @@ BUDGET ?= 250
 # One build serves every target. The feature `mutations` disables no rule until a run asks for that.
 PROOF := $(TARGET)/proof
 BUILD_PROOF := $(CARGO) build --profile proof -p metasrv-sim -p metasrv-proof --features metasrv-sim/mutations
+
+# Cargo locks its target directory. With a directory of their own, these tests can compile beside the other tests.
+UNIT_MUTATIONS := env CARGO_TARGET_DIR=$(TARGET)/mutations sh tools/mutations-of-tests.sh
 
 proof-programs:
 	$(STAGE) 'proof: build' $(BUILD_PROOF) --bins
@@ -37,28 +42,35 @@ mutations-of-sim: proof-programs
 	$(PROOF)/sim --mutations --seeds $(BUDGET)
 
 mutations-of-tests: proof-programs
-	CARGO=$(CARGO) sh tools/mutations-of-tests.sh
+	$(UNIT_MUTATIONS)
 	$(PROOF)/interruptions --mutations
 
 # The deep suite `proof`. It ignores SEEDS, SEED and ARGS, so that it always checks everything.
-deep-proof: proof-programs deep-proof-model deep-proof-runs deep-proof-mutations
+deep-proof: proof-programs $(PROOF_PARTS:%=deep-proof-%)
 
 # CI runs one of these parts at a time, because the whole suite would exceed its time limit. Each compiles only its own programs.
 proof-model-programs:
 	$(STAGE) 'proof: build the model' $(BUILD_PROOF) --bin model
 
-proof-runs-programs proof-mutations-programs:
+proof-seeds-programs proof-interruptions-programs proof-mutations-programs:
 	$(STAGE) 'proof: build the simulation' $(BUILD_PROOF) --bin sim --bin interruptions --bin object-interruptions
+
+proof-unit-mutations-programs:
+	$(STAGE) 'proof: build the unit tests' $(UNIT_MUTATIONS) --build-only
 
 deep-proof-model: proof-model-programs
 	$(STAGE) 'proof: model and its mutations' $(PROOF)/model
-	CARGO=$(CARGO) $(STAGE) 'proof: mutations of the unit tests' sh tools/mutations-of-tests.sh
 
-deep-proof-runs: proof-runs-programs
+deep-proof-seeds: proof-seeds-programs
 	$(STAGE) 'proof: 200 seeds' $(PROOF)/sim --seeds 200
+
+deep-proof-interruptions: proof-interruptions-programs
 	$(STAGE) 'proof: interruptions in a directory' $(PROOF)/interruptions
 	$(STAGE) 'proof: interruptions on a bucket' $(PROOF)/object-interruptions
 
 deep-proof-mutations: proof-mutations-programs
 	$(STAGE) 'proof: mutations of the simulation' $(PROOF)/sim --mutations --seeds $(BUDGET)
 	$(STAGE) 'proof: mutations of the interruption test' $(PROOF)/interruptions --mutations
+
+deep-proof-unit-mutations: proof-unit-mutations-programs
+	$(STAGE) 'proof: mutations of the unit tests' $(UNIT_MUTATIONS)
