@@ -51,6 +51,8 @@ fn findings_need_an_unbroken_series_of_puts() {
             _ => None,
         };
         assert_eq!(evidence.finding(at(second)), expected, "{second}");
+        assert_eq!(evidence.finding_since(at(second - 1), at(second)), expected, "{second}");
+        assert_eq!(evidence.finding_since(at(second + 1), at(second + 2)), None, "no put since {second}");
     }
     assert_eq!(evidence.finding(at(130)), None, "the clients have stopped");
     evidence.record(&a, at(130), false, at(131));

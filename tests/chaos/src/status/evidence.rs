@@ -25,17 +25,25 @@ pub enum Finding {
     AllWork,
 }
 
-/// The first and the latest time of a series of equal outcomes.
+/// A series of equal outcomes.
 #[derive(Clone, Copy)]
-struct Series(BootTime, BootTime);
+struct Series {
+    first: BootTime,
+    /// The latest start of a put.
+    last_began: BootTime,
+    last_ended: BootTime,
+}
 
 impl Series {
     fn extended(series: Option<Series>, began: BootTime, now: BootTime) -> Series {
-        Series(series.filter(|it| now.since(it.1) <= MAX_PAUSE).map_or(began, |it| it.0), now)
+        match series.filter(|it| now.since(it.last_ended) <= MAX_PAUSE) {
+            Some(it) => Series { first: it.first, last_began: it.last_began.max(began), last_ended: now },
+            None => Series { first: began, last_began: began, last_ended: now },
+        }
     }
 
     fn exceeds(self, length: Duration, now: BootTime) -> bool {
-        self.1.since(self.0) > length && now.since(self.1) <= MAX_PAUSE
+        self.last_ended.since(self.first) > length && now.since(self.last_ended) <= MAX_PAUSE
     }
 }
 
@@ -60,16 +68,16 @@ impl Evidence {
 
     /// Returns the finding that applies now, if any.
     pub fn finding(&self, now: BootTime) -> Option<Finding> {
-        if self.failures.values().any(|series| series.exceeds(LONG_FAILURE, now)) {
-            return Some(Finding::KeyFails);
-        }
-        self.successes.filter(|series| series.exceeds(LONG_SUCCESS, now)).map(|_| Finding::AllWork)
+        self.finding_since(BootTime::ZERO, now)
     }
 
-    /// Returns whether a finding from before `answered_at` still applies. A success must be newer than that, because a
-    /// round may stop its clients and then restart the datanodes.
-    pub fn confirms(&self, finding: Finding, answered_at: BootTime, now: BootTime) -> bool {
-        let is_current = finding == Finding::KeyFails || self.successes.is_some_and(|it| it.1 >= answered_at);
-        is_current && self.finding(now) == Some(finding)
+    /// Returns the finding that applies now, if its series has gone on after `since`. An older series says nothing about
+    /// that time: the key may have recovered without a put, or the round may have stopped its clients.
+    pub fn finding_since(&self, since: BootTime, now: BootTime) -> Option<Finding> {
+        let applies = |series: &Series, length| series.exceeds(length, now) && series.last_began >= since;
+        if self.failures.values().any(|series| applies(series, LONG_FAILURE)) {
+            return Some(Finding::KeyFails);
+        }
+        self.successes.filter(|series| applies(series, LONG_SUCCESS)).map(|_| Finding::AllWork)
     }
 }

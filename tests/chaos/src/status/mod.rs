@@ -77,20 +77,34 @@ impl Watch {
                 tokio::time::sleep(INTERVAL).await;
                 let Some(finding) = lock(&shared).finding(now()) else { continue };
                 let contradiction = contradiction(finding, &replicas).await;
-                let answered_at = now();
-                // A put that was in flight may have ended the finding.
-                tokio::time::sleep(INTERVAL).await;
-                if lock(&shared).confirms(finding, answered_at, now()) {
+                if is_confirmed(&shared, finding).await {
                     let score = &mut lock(&SCORES)[finding as usize];
                     score.compared += now().since(began);
                     if let Some(status) = contradiction {
                         eprintln!("error: the clients see {finding:?}, but status says: {status}");
                         score.wrong += now().since(began);
                     }
+                } else if let Some(status) = contradiction {
+                    println!("  not scored, because no later put confirmed {finding:?}: {status}");
                 }
             }
         });
         Watch { evidence, _task: task }
+    }
+}
+
+/// Waits until a later put shows that the finding still applies now, or until the finding ends.
+async fn is_confirmed(evidence: &Mutex<Evidence>, finding: Finding) -> bool {
+    let answered_at = now();
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let (evidence, now) = (lock(evidence), now());
+        if evidence.finding_since(answered_at, now) == Some(finding) {
+            return true;
+        }
+        if evidence.finding(now) != Some(finding) {
+            return false;
+        }
     }
 }
 
