@@ -1,7 +1,7 @@
 #!/bin/sh
 # Checks the safety rules whose removal only unit tests detect (sim/README.md). The tests listed for a rule must
 # pass with it, and one of them must fail without it. A compile error, a crash, a timeout or an empty filter fails the script.
-# Prints one table row for each rule. CARGO selects the cargo to use.
+# Prints one table row for each rule. CARGO selects the cargo to use. With `--build-only`, only compiles the tests.
 set -eu
 cd "$(dirname "$0")/.."
 tried=0
@@ -16,6 +16,7 @@ export PROPTEST_RNG_SEED PROPTEST_DISABLE_FAILURE_PERSISTENCE=true
 # One line of JSON for each compiled target.
 built=$("${CARGO:-cargo}" test --no-run --lib --features metasrv-core/mutations --message-format json-render-diagnostics \
     -p metasrv-core -p metasrv-store -p metasrv-control -p metasrv-client -p datanode -p datanode-object)
+[ "${1:-}" != --build-only ] || exit 0
 
 # Runs the tests of $package that match $tests, with the rule $1 disabled. Sets $status, $output and $command.
 run() {
@@ -110,6 +111,7 @@ try RequestsShowFirewall metasrv-control fleet::impairment::successful_requests
 try FailedRequestsImpair metasrv-control fleet::impairment::failing_requests
 try RecentLossesCount metasrv-control fleet::capacity::the_brake_counts
 try TargetIsHeard metasrv-control fleet::capacity::no_region_goes
+try SettlingIsLimited metasrv-core disruption
 
 # The model or the simulation sees these rules too. The procedure runner's tests must notice them in the real control loop.
 for pair in UndoRaisesEpoch:faults SourceIsWaitedFor:faults GapIsWithheld:faults UnknownIsSettled:faults WritesCompareRevisions:undone; do

@@ -45,6 +45,7 @@ cases! {
     NoTarget => datanodes::the_zones_of_keyspaces_are_lifted,
     RequestsFail => storage::a_datanode_whose_requests_time_out_is_killed,
     Quarantined => storage::a_repaired_region_is_retried,
+    NotRecovered => holds::an_outage_outlasts_its_leader,
 }
 
 #[test]

@@ -169,6 +169,7 @@ rules! {
         FailedRequestsImpair = "a datanode is impaired if no read or no write succeeds in most of its regions",
         RecentLossesCount = "the brake counts a lost datanode for a whole lease, even if its regions have moved",
         TargetIsHeard = "no region fails over to a datanode whose stream has ended or whose heartbeat is overdue",
+        SettlingIsLimited = "a cluster that has not recovered from a series of faults for 10 s is unhealthy, even if each fault is short",
     }
     /// Rules that the interruption test checks on a real storage.
     INTERRUPTIONS {

@@ -12,7 +12,7 @@
 //!
 //! The first two cases count as **planned** instead if the datanode is away for an announced restart.
 //! Otherwise the cluster is **settling** while any region is opening, moving or not yet confirmed by a new
-//! leader, and **healthy** once every writer is confirmed.
+//! leader, and **healthy** once every writer is confirmed. [`crate::disruption`] limits how long it may settle.
 //!
 //! Without a leader, the server derives the verdict itself: unhealthy once all leases have expired, or after
 //! ten seconds in fencing mode.
@@ -258,6 +258,8 @@ cause_codes! {
     RequestsFail = "requests_fail";
     /// A region is held back, because it kills the processes that open it, or fails on several datanodes.
     Quarantined = "quarantined";
+    /// Faults have followed each other for too long, and some writers are still not confirmed.
+    NotRecovered = "not_recovered";
 }
 
 // Names in released versions.

@@ -13,6 +13,7 @@ pub mod balance;
 pub mod catalog;
 pub mod detector;
 pub mod digest;
+pub mod disruption;
 pub mod election;
 pub mod failover;
 pub mod failover_brake;

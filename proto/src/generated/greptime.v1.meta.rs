@@ -361,6 +361,10 @@ pub struct HeartbeatResponse {
     /// clients. Empty if it can, and from a leader that does not judge this.
     #[prost(string, tag = "109")]
     pub not_ready: ::prost::alloc::string::String,
+    /// In response to a probe: the time for which the cluster has not been steadily healthy. 0 if it is. A standby
+    /// continues this count when it becomes the leader.
+    #[prost(uint64, tag = "110")]
+    pub disrupted_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeartbeatConfig {

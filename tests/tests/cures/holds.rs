@@ -1,9 +1,13 @@
 //! Outages that last because an operator or the brake holds failovers.
 
-use metasrv_core::health_verdict::CauseCode;
-use metasrv_tests::metactl::on;
+use std::time::Duration;
 
-use super::screen::{Screen, diagnose, kill, quick, shell, start};
+use metasrv_core::health_verdict::CauseCode;
+use metasrv_tests::cluster::Cluster;
+use metasrv_tests::metactl::on;
+use rustix::process::Signal;
+
+use super::screen::{Screen, diagnose, kill, quick, recovers, shell, start};
 
 pub async fn a_restart_is_cancelled(code: CauseCode) {
     let mut cluster = start(quick(), 2).await;
@@ -65,4 +69,18 @@ pub async fn the_brake_is_overridden(code: CauseCode) {
     let events = shell(&cluster, "metactl events --kind failover_resumed").await.data;
     assert!(events.contains("the brake still holds failovers") && !events.contains("resumed"), "{events}");
     screen.cures_with(&cluster, "metactl failover resume --for 10m").await;
+}
+
+/// A new leader waits one lease for a frozen datanode. It must not report that time as settling.
+pub async fn an_outage_outlasts_its_leader(code: CauseCode) {
+    let mut cluster = start(Cluster::builder().replicas(2).timing("10s", "10s", "500ms"), 2).await;
+    shell(&cluster, "metactl failover pause --for 5m").await;
+    cluster.datanode(1).process.as_ref().unwrap().signal(Signal::STOP);
+    diagnose(&cluster, CauseCode::FailoverPaused, &["datanode 1"]).await;
+    tokio::time::sleep(Duration::from_secs(11)).await;
+    shell(&cluster, "metactl leader transfer").await;
+    let phrases = ["has not confirmed the writers", "has not recovered from earlier faults"];
+    diagnose(&cluster, code, &phrases).await.offers_no_command();
+    cluster.datanode(1).process.as_ref().unwrap().signal(Signal::CONT);
+    recovers(&cluster).await;
 }

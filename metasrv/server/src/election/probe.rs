@@ -41,6 +41,8 @@ pub struct ProbeReply {
     pub received_at: BootTime,
     /// The term that the probed replica leads. `None` if it replied `NOT_LEADER`.
     pub term: Option<Term>,
+    /// The age of the cluster's disruption. Zero if there is none, or if the replica is of an older version.
+    pub disrupted_for: Duration,
 }
 
 /// Probes the replica at `addr` and publishes the latest reply, until all receivers of `answers` are dropped.
@@ -139,13 +141,16 @@ fn request(sequence: u64) -> HeartbeatRequest {
 /// Converts a response into a probe reply. Returns `None` if it carries an error other than `NOT_LEADER`.
 fn parse_reply(came_at: BootTime, response: &HeartbeatResponse) -> Option<ProbeReply> {
     let header = response.header.as_ref()?;
-    match &header.error {
-        None => Some(ProbeReply { received_at: came_at, term: Some(Term(header.term)) }),
-        Some(error) if error.code == metasrv_proto::code::NOT_LEADER => {
-            Some(ProbeReply { received_at: came_at, term: None })
-        }
-        Some(_) => None,
-    }
+    let term = match &header.error {
+        None => Some(Term(header.term)),
+        Some(error) if error.code == metasrv_proto::code::NOT_LEADER => None,
+        Some(_) => return None,
+    };
+    Some(ProbeReply {
+        received_at: came_at,
+        term,
+        disrupted_for: Duration::from_millis(response.disrupted_ms),
+    })
 }
 
 #[cfg(test)]

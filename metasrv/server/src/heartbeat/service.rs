@@ -12,6 +12,7 @@ use metasrv_base::metrics::Metrics;
 use metasrv_base::peer::PeerConnector;
 use metasrv_base::{limits, wire};
 use metasrv_control::ActiveLeader;
+use metasrv_core::disruption::Disruption;
 use metasrv_core::id::Term;
 use metasrv_core::time::Clock;
 use metasrv_leader::Leader;
@@ -22,6 +23,7 @@ use metasrv_proto::meta::{self, AskLeaderRequest, AskLeaderResponse, HeartbeatRe
 use metasrv_proto::udp_renewal::Key;
 use metasrv_store::installation::InstallationTracker;
 use metasrv_store::mirror::Mirror;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::body::Body;
 use tonic::server::{Grpc, NamedService};
@@ -76,6 +78,8 @@ pub struct ReplicaState {
     pub installations: Arc<InstallationTracker>,
     /// Tracks whether this replica is reachable at its advertised address.
     pub advertised: Arc<AdvertisedAddress>,
+    /// The cluster's current disruption, as this replica knows it.
+    pub disruption: Arc<Mutex<Disruption>>,
     /// The secret from which UDP renewal session keys are derived. `None` if UDP renewal is off.
     pub udp_secret: Option<Key>,
 }

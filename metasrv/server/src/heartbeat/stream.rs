@@ -368,6 +368,7 @@ impl NodeStream {
         let leader = self.shared.leading();
         let context = self.context(NodeKey { role: Role::Frontend, ..sent }, None, leader.as_ref());
         let mut response = self.handle(request, &context)?;
+        response.disrupted_ms = millis(self.shared.disruption.lock().age(self.shared.clock.now()));
         let stands_still =
             self.shared.election.as_ref().and_then(|election| election.check_responsive().err());
         if let (Some(why), Some(header)) = (stands_still, &mut response.header) {

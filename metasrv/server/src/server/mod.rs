@@ -132,6 +132,7 @@ where
         slow_consumers: Arc::default(),
         installations: Arc::clone(&parts.installations),
         advertised: Arc::clone(&parts.advertised),
+        disruption: Arc::clone(&parts.disruption),
         udp_secret: (!lanes.is_empty()).then_some(secret),
     });
     let health = Arc::new(ReplicaHealth::new(Arc::clone(&shared), shutdown.clone()));

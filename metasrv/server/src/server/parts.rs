@@ -9,6 +9,7 @@ use metasrv_base::faults::Faults;
 use metasrv_base::metrics::Metrics;
 use metasrv_base::peer::PeerConnector;
 use metasrv_control::ActiveLeader;
+use metasrv_core::disruption::Disruption;
 use metasrv_core::time::Clock;
 use metasrv_leader::Candidate;
 use metasrv_leader::mailbox::HeartbeatMailbox;
@@ -27,6 +28,7 @@ use metasrv_store::routes::{self as board, RouteTable};
 use metasrv_store::schema::keys::Keys;
 use metasrv_store::store::{Store, StoreError};
 use metasrv_tls::{ClientTls, Dialer};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
@@ -62,6 +64,8 @@ pub struct ReplicaParts {
     pub installations: Arc<InstallationTracker>,
     /// Tracks whether this replica is reachable at its advertised address.
     pub advertised: Arc<AdvertisedAddress>,
+    /// The cluster's current disruption, as this replica knows it.
+    pub disruption: Arc<Mutex<Disruption>>,
     /// The standby's copy of the stored state. `None` in embedded mode.
     pub mirror: Option<Mirror>,
     /// The route table, which maps each region to its datanode.
@@ -126,6 +130,7 @@ impl ReplicaParts {
         let (installations, advertised, tasks) =
             (Arc::new(installations), Arc::new(advertised), BackgroundTasks::default());
         ReplicaParts {
+            disruption: Arc::default(),
             config,
             clock,
             metrics,
@@ -232,7 +237,9 @@ impl ReplicaParts {
         };
         let (elector, handle) =
             Elector::new(Arc::clone(&election), candidate.clone(), self.leader_tx.clone(), vitals);
-        let standby = LeaderMonitor::new(Arc::clone(&election), candidate.clone(), peers, answers);
+        let disruption = Arc::clone(&self.disruption);
+        let standby =
+            LeaderMonitor::new(Arc::clone(&election), candidate.clone(), peers, answers, disruption);
         tasks.spawn("the leader monitor", Arc::clone(&standby).watch(view.clone()));
         if let Some(mirror) = self.mirror.clone() {
             let source = lens.source(Arc::new(EtcdSource::new(members, &keys)?));

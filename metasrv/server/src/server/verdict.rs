@@ -101,7 +101,14 @@ impl Assessor {
         let etcd = self.etcd_cause(now);
         let is_led_by_another =
             counted.is_none() && self.etcd_outage(now).is_none() && self.shared.other_leader().is_some();
+        let is_leaderless = counted.is_none();
         let mut assessment = counted.unwrap_or_else(|| self.assess_without_leader(now));
+        if is_led_by_another {
+            // The leader's probe replies keep a disruption alive. Without them, it ends.
+            self.shared.disruption.lock().observe(Verdict::Healthy, false, now);
+        } else {
+            self.limit_settling(&mut assessment, is_leaderless, now);
+        }
         assessment.causes.splice(0..0, etcd);
         let verdict = Verdict::named(&assessment.verdict);
         let mut known = self.state();
@@ -118,6 +125,26 @@ impl Assessor {
             self.shared.metrics.verdict.with_label_values(&[each.name()]).set(i64::from(holds));
         }
         assessment
+    }
+
+    /// Records an assessment in the disruption, and makes a settling one unhealthy if the disruption is too old.
+    fn limit_settling(&self, assessment: &mut Assessment, is_leaderless: bool, now: BootTime) {
+        let (verdict, mut disruption) = (Verdict::named(&assessment.verdict), self.shared.disruption.lock());
+        disruption.observe(verdict, is_leaderless || assessment.regions_unconfirmed > 0, now);
+        if verdict != Verdict::Settling || !disruption.is_overdue(self.region_lease, now) {
+            return;
+        }
+        let age = disruption.age(now);
+        assessment.verdict = Verdict::Unhealthy.name().to_owned();
+        assessment.summary += &format!(". The first fault was {} ago", format_duration(age));
+        assessment.causes.push(Cause {
+            code: CauseCode::NotRecovered.name().to_owned(),
+            text: "the cluster has not recovered from earlier faults, so writes may still fail".to_owned(),
+            advice: "Run `metactl wait --for healthy`. If it times out, it names the remaining cause."
+                .to_owned(),
+            since_ms: wall_clock_before(age),
+            ..Cause::default()
+        });
     }
 
     fn assess_without_leader(&self, now: BootTime) -> Assessment {
@@ -241,6 +268,8 @@ impl Assessor {
             self.update_state(now);
             if let Some(leader) = self.shared.leading().filter(|leader| leader.term() > told) {
                 told = leader.term();
+                // The datanodes may all reconnect before the next assessment.
+                self.shared.disruption.lock().observe(Verdict::Settling, true, now);
                 let why = self.explain_leader_change(&leader, before, now).await;
                 leader.writer().queue_event(event::leader_changed(&self.name, &why));
             }

@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use metasrv_base::metrics::Metrics;
 use metasrv_base::peer::PeerConnector;
+use metasrv_core::disruption::Disruption;
 use metasrv_core::election::LeaseId;
 use metasrv_core::id::Term;
 use metasrv_core::suspicion::{Opinion, Suspicion};
@@ -62,6 +63,8 @@ pub struct LeaderMonitor {
     self_probes: watch::Receiver<Option<ProbeReply>>,
     /// The transaction that deposes the current leader and begins the next term, prepared in advance.
     prepared_term: Mutex<Option<NextTerm>>,
+    /// The cluster's disruption, which the leader's replies update.
+    disruption: Arc<Mutex<Disruption>>,
 }
 
 impl LeaderMonitor {
@@ -71,6 +74,7 @@ impl LeaderMonitor {
         candidate: Candidate,
         peers: PeerConnector,
         oneself: watch::Receiver<Option<ProbeReply>>,
+        disruption: Arc<Mutex<Disruption>>,
     ) -> Arc<LeaderMonitor> {
         let Candidate { store, keys, clock, metrics, timing, .. } = candidate;
         // The most patience with a silent leader: at the TTL, etcd does the same by itself.
@@ -86,6 +90,7 @@ impl LeaderMonitor {
             suspicion,
             self_probes: oneself,
             prepared_term: ready,
+            disruption,
         })
     }
 

@@ -56,8 +56,10 @@ async fn poll_votes(
     let mut said = false;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if let Some(ProbeReply { received_at: came_at, term: Some(term) }) = *answers.borrow() {
+        if let Some(ProbeReply { received_at: came_at, term: Some(term), disrupted_for }) = *answers.borrow()
+        {
             standby.record_reply(term, came_at);
+            standby.disruption.lock().inherit(disrupted_for, came_at);
         }
         let opinion = standby.opinion(leader.term);
         if !opinion.suspects {
