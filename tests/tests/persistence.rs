@@ -140,7 +140,8 @@ async fn acknowledged_regions_survive_the_death_of_everything() {
 /// all that is known comes from the store, the same ones are listed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_caller_that_goes_away_leaves_nothing_half_known() {
-    let mut cluster = Cluster::builder().start().await;
+    // The datanode sends one heartbeat, and must not count as silent during the test.
+    let mut cluster = Cluster::builder().timing("5s", "120s", "30s").start().await;
     let mut node = FakeNode::new(Identity::datanode(1));
     node.connect(&cluster.replicas[0].addr()).await.unwrap();
     for patience_ms in 1..=25 {
