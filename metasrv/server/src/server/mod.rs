@@ -160,11 +160,7 @@ where
             metasrv_base::http::serve(http, health, metrics, faults, console, wait_for(closed.clone()));
         parts.tasks.spawn("HTTP server", served);
     }
-    let Config { name, grpc_addr, http_addr, advertise_addr, prefix, .. } = &parts.config;
-    tracing::info!(
-        name, grpc = %grpc_addr, http = %http_addr, advertised = advertise_addr, prefix,
-        version = parts.record.version, commit = parts.record.commit, "serving"
-    );
+    log_start(&parts);
     let server = transport()
         .layer(ActorService(()))
         .trace_fn(metasrv_trace::call_span)
@@ -201,6 +197,14 @@ where
     }
     tracing::info!("shutdown complete");
     Ok(())
+}
+
+fn log_start(parts: &ReplicaParts) {
+    let Config { name, grpc_addr, http_addr, advertise_addr, prefix, .. } = &parts.config;
+    tracing::info!(
+        name, grpc = %grpc_addr, http = %http_addr, advertised = advertise_addr, prefix,
+        version = parts.record.version, commit = parts.record.commit, "serving"
+    );
 }
 
 /// Builds all gRPC services except health, and spawns their background tasks. Route and overview streams end
