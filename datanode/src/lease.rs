@@ -16,3 +16,8 @@ pub(crate) mod requests;
 pub(crate) mod write_guard;
 pub(crate) mod write_health;
 pub(crate) mod write_progress;
+
+/// Cuts an error to at most `max_bytes`, so that a heartbeat can report it.
+fn truncate_error(error: &str, max_bytes: usize) -> String {
+    (0..=max_bytes.min(error.len())).rev().find_map(|end| error.get(..end)).unwrap_or_default().to_owned()
+}

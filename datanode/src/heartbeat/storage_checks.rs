@@ -146,7 +146,7 @@ impl Checker {
         match result {
             Some(Ok(())) if began.elapsed() < LATE_AFTER => keeper.health.record_check(began, Ok(())),
             Some(Ok(())) if !is_counted => keeper.health.record_check(began, Err(late())),
-            Some(Err(error)) if is_counted => keeper.health.replace_error(error.into_message()),
+            Some(Err(error)) if is_counted => keeper.health.replace_error(&error.into_message()),
             Some(Err(error)) => keeper.health.record_check(began, Err(error.into_message())),
             Some(Ok(())) | None => {}
         }

@@ -12,6 +12,8 @@ use metasrv_core::id::{Epoch, RegionId};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
+use crate::lease::truncate_error;
+
 /// A region is reported after this many failures, over at least this time.
 const MIN_FAILURES: u32 = 3;
 const MIN_DURATION: Duration = Duration::from_secs(5);
@@ -29,7 +31,7 @@ const MIN_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_RECORDS: usize = 10_000;
 
 /// Maximum length of a reported error, in bytes.
-const MAX_ERROR_BYTES: usize = 512;
+pub(super) const MAX_ERROR_BYTES: usize = 512;
 
 /// The kind of a client's request. Each kind is judged by itself, because a storage can fail only one of them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -171,7 +173,7 @@ impl RequestLog {
     }
 
     fn record_failure(&self, key: (RegionId, RequestKind), error: &dyn Display) {
-        let (error, now) = (truncate_error(error.to_string()), Instant::now());
+        let (error, now) = (truncate_error(&error.to_string(), MAX_ERROR_BYTES), Instant::now());
         let runs = &mut self.state().runs;
         if let Some(run) = runs.get_mut(&key) {
             (run.count, run.latest, run.error) = (run.count.saturating_add(1), now, error);
@@ -187,7 +189,8 @@ impl RequestLog {
     pub(crate) fn set_damage(&self, region: RegionId, epoch: Epoch, damage: Option<String>) {
         let damaged = &mut self.state().damaged;
         let since = damaged.remove(&region).map_or_else(Instant::now, |(_, known)| known.since);
-        if let Some(error) = damage.filter(|_| damaged.len() < MAX_RECORDS).map(truncate_error) {
+        if let Some(error) = damage.filter(|_| damaged.len() < MAX_RECORDS) {
+            let error = truncate_error(&error, MAX_ERROR_BYTES);
             damaged.insert(region, (epoch, FailingRegion { since, has_no_success: false, error }));
         }
     }
@@ -226,13 +229,6 @@ impl RequestLog {
         }
         failing
     }
-}
-
-/// Cuts an error to the length that a heartbeat may report.
-pub(super) fn truncate_error(mut error: String) -> String {
-    let end = (0..=MAX_ERROR_BYTES).rev().find(|end| error.is_char_boundary(*end));
-    error.truncate(end.unwrap_or(0));
-    error
 }
 
 #[cfg(test)]

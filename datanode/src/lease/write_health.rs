@@ -11,7 +11,8 @@ use metasrv_proto::admin;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::lease::requests::{FailingRegion, RequestLog, truncate_error};
+use crate::lease::requests::{FailingRegion, MAX_ERROR_BYTES, RequestLog};
+use crate::lease::truncate_error;
 use crate::lease::write_progress::WriteProgress;
 
 /// Number of equal results in a row on which metasrv acts.
@@ -96,7 +97,7 @@ impl HealthTracker {
 
     /// Counts the result of a check that began at `began`.
     pub(crate) fn record_check(&self, began: Instant, result: Result<(), String>) {
-        let error = result.err().map(truncate_error);
+        let error = result.err().map(|error| truncate_error(&error, MAX_ERROR_BYTES));
         let mut state = self.state();
         let previous = state.run.take();
         let has_flipped = previous.as_ref().is_some_and(|run| run.error.is_some()) != error.is_some();
@@ -125,9 +126,9 @@ impl HealthTracker {
     }
 
     /// Replaces the error of a check that was counted as late, and has now failed with a cause.
-    pub(crate) fn replace_error(&self, error: String) {
+    pub(crate) fn replace_error(&self, error: &str) {
         if let Some(latest) = self.state().run.as_mut().and_then(|run| run.error.as_mut()) {
-            *latest = truncate_error(error);
+            *latest = truncate_error(error, MAX_ERROR_BYTES);
         }
     }
 

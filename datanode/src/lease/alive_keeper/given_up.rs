@@ -15,6 +15,7 @@ use metasrv_proto::admin::GivenUpRegion;
 use tokio::sync::Notify;
 
 use super::RegionAliveKeeper;
+use crate::lease::truncate_error;
 use crate::region_server::OpenOptions;
 
 /// Maximum number of given-up regions in one heartbeat. The rest follow once these are closed.
@@ -66,9 +67,7 @@ impl RegionAliveKeeper {
         if open.options() != OpenOptions::leader(epoch) || self.stopped(region) >= epoch {
             return;
         }
-        let mut why = why.into();
-        let end = why.char_indices().map(|(at, _)| at).find(|at| *at > MAX_REASON_BYTES.saturating_sub(4));
-        why.truncate(end.unwrap_or(why.len()));
+        let why = truncate_error(&why.into(), MAX_REASON_BYTES);
         tracing::error!(%region, %epoch, why, "giving up a region so that metasrv can reassign it");
         self.health.note_region_failure();
         self.stop(region, epoch);

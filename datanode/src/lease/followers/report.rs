@@ -10,6 +10,8 @@ use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{FollowerSet, FollowerStat};
 use tokio::sync::Notify;
 
+use crate::lease::truncate_error;
+
 /// Number of scheduled heartbeats per set while no follower changes. A set of 15 bytes in every heartbeat
 /// would add a fifth to its size.
 const HEARTBEATS_PER_SET: u32 = 3;
@@ -64,7 +66,8 @@ impl FollowerLedger {
             ledger.digest = ledger.digest.wrapping_sub(hash_follower(region, before.epoch, before.state));
         }
         if let Some((epoch, state)) = now {
-            let error = if state == FollowerState::Failed { truncate(error) } else { "" }.to_owned();
+            let error =
+                truncate_error(if state == FollowerState::Failed { error } else { "" }, MAX_ERROR_BYTES);
             ledger.followers.insert(region, LedgerEntry { epoch, state, error });
             ledger.digest = ledger.digest.wrapping_add(hash_follower(region, epoch, state));
         }
@@ -136,10 +139,6 @@ impl FollowerLedger {
     fn lock(&self) -> MutexGuard<'_, LedgerState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-fn truncate(error: &str) -> &str {
-    (0..=MAX_ERROR_BYTES.min(error.len())).rev().find_map(|end| error.get(..end)).unwrap_or_default()
 }
 
 #[cfg(test)]
