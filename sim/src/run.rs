@@ -361,9 +361,7 @@ impl Run {
     /// Ends all faults, and waits until the cluster has recovered.
     fn recover(&mut self) -> Result<(), Broken> {
         self.world.heal();
-        while self.world.now < self.world.lasting_until {
-            self.tick()?;
-        }
+        self.run_until(self.world.lasting_until)?;
         let healed = self.world.now;
         let bound = u64::try_from(self.world.settings.calm.as_nanos()).unwrap_or(0);
         let mut missing = Some("nobody has looked".to_owned());
