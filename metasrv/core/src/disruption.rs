@@ -29,16 +29,22 @@ impl Disruption {
     /// Records the verdict on the writers. `has_unconfirmed` is true if no current leader has confirmed some of them.
     pub fn observe(&mut self, verdict: Verdict, has_unconfirmed: bool, now: BootTime) {
         match verdict {
-            Verdict::Healthy | Verdict::Planned => {
-                self.began = self.began.filter(|_| now.since(self.latest) < STABLE_TIME);
-                self.fault_at = None;
-            }
+            Verdict::Healthy | Verdict::Planned => self.expire(now),
             Verdict::Settling if !has_unconfirmed => self.extend(now),
-            Verdict::Settling | Verdict::Unhealthy => {
-                self.extend(now);
-                self.fault_at = Some(now);
-            }
+            Verdict::Settling | Verdict::Unhealthy => self.record_fault(now),
         }
+    }
+
+    /// Records that no fault is known now, and ends the disruption if nothing has extended it for `STABLE_TIME`.
+    pub fn expire(&mut self, now: BootTime) {
+        self.began = self.began.filter(|_| now.since(self.latest) < STABLE_TIME);
+        self.fault_at = None;
+    }
+
+    /// Records that a writer or the leader is missing.
+    pub fn record_fault(&mut self, now: BootTime) {
+        self.extend(now);
+        self.fault_at = Some(now);
     }
 
     fn extend(&mut self, now: BootTime) {

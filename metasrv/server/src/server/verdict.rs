@@ -105,7 +105,7 @@ impl Assessor {
         let mut assessment = counted.unwrap_or_else(|| self.assess_without_leader(now));
         if is_led_by_another {
             // The leader's probe replies keep a disruption alive. Without them, it ends.
-            self.shared.disruption.lock().observe(Verdict::Healthy, false, now);
+            self.shared.disruption.lock().expire(now);
         } else {
             self.limit_settling(&mut assessment, is_leaderless, now);
         }
@@ -136,7 +136,7 @@ impl Assessor {
         }
         let age = disruption.age(now);
         assessment.verdict = Verdict::Unhealthy.name().to_owned();
-        assessment.summary += &format!(". The first fault was {} ago", format_duration(age));
+        assessment.summary += &format!(". The cluster has not been stable for {}", format_duration(age));
         assessment.causes.push(Cause {
             code: CauseCode::NotRecovered.name().to_owned(),
             text: "the cluster has not recovered from earlier faults, so writes may still fail".to_owned(),
@@ -269,7 +269,7 @@ impl Assessor {
             if let Some(leader) = self.shared.leading().filter(|leader| leader.term() > told) {
                 told = leader.term();
                 // The datanodes may all reconnect before the next assessment.
-                self.shared.disruption.lock().observe(Verdict::Settling, true, now);
+                self.shared.disruption.lock().record_fault(now);
                 let why = self.explain_leader_change(&leader, before, now).await;
                 leader.writer().queue_event(event::leader_changed(&self.name, &why));
             }
