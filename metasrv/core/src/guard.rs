@@ -159,6 +159,7 @@ rules! {
     TESTS {
         SuspectsOpenApart = "regions that were being opened at the same crashes are retried in separate batches",
         OtherDeathsExcuse = "the back-off of a quarantined region starts again if processes also die without it",
+        SmallRegionsProveSooner = "a small region is not blamed for the death of a process that has served it for 0.5 s",
         LastDatanodeIsSpared = "a quarantined region is not retried automatically on the last datanode of its storage",
         QuarantineIsStored = "a new leader continues the quarantine of a region that kills processes",
         CopiesWaitForWriter = "after a crash, no new follower loads a region until its writer has survived it",

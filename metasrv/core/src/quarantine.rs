@@ -4,7 +4,8 @@
 //! error on several datanodes. Both affect only availability: they delay an open or a failover.
 //!
 //! When a process dies, each region that it was loading, or had loaded within [`PROOF_TIME`], gets a *strike*. A
-//! region that survives that time on any process loses all its strikes.
+//! region that survives that time on any process loses all its strikes. A region of a process with little data needs
+//! only [`SMALL_PROOF_TIME`].
 //!
 //! | strikes | consequence |
 //! | --- | --- |
@@ -31,6 +32,13 @@ use crate::time::BootTime;
 /// a moment after the load.
 pub const PROOF_TIME: Duration = Duration::from_secs(3);
 
+/// The proof time of a region that is too small to exhaust the memory. Such a region can kill a process only through
+/// a defect, which shows when it opens or with its first requests.
+pub const SMALL_PROOF_TIME: Duration = Duration::from_millis(500);
+
+/// Total size of a process's regions up to which they count as small.
+const SMALL_BYTES: u64 = 4 << 20;
+
 /// The delays before the retries of a held region. The last one repeats.
 pub const CRASH_BACKOFF: [Duration; 4] =
     [Duration::from_secs(15), Duration::from_secs(120), Duration::from_secs(480), Duration::from_secs(1_800)];
@@ -52,6 +60,25 @@ const SINGLE_BATCHES: usize = 4;
 
 /// Maximum number of watched regions. As many again are kept for regions with a strike.
 const MAX_RECORDS: usize = 10_000;
+
+/// A process that has died.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Victim {
+    /// The datanode of the process.
+    pub node: NodeKey,
+    /// The last reported size of all its regions, which may lack those that it has just loaded. 0 if unknown.
+    pub bytes: u64,
+    /// The latest time at which the process is known to have run.
+    pub alive_at: BootTime,
+}
+
+impl Victim {
+    /// Creates the description of a process about which nothing more is known.
+    pub fn new(node: NodeKey) -> Victim {
+        Victim { node, bytes: 0, alive_at: BootTime::ZERO }
+    }
+}
 
 /// A region that a dead process had.
 #[derive(Clone, Copy, Debug)]
@@ -138,6 +165,8 @@ pub struct CrashRecord {
     pub phase: Phase,
     /// Ranks the suspects of one crash: an unfinished load, then the size, then the end of the load.
     suspicion: (bool, u64, Option<BootTime>),
+    /// Whether the first victim had loaded the region and reported a size, and no victim had more than [`SMALL_BYTES`].
+    is_small: bool,
     /// Whether the last observation missed the region. One observation can miss a region that moves.
     was_missed: bool,
     /// Whether a process has died for another reason since the region was last held.
@@ -162,6 +191,7 @@ impl CrashRecord {
             level: 0,
             phase: Phase::Admitted { since: now, loaded_at: None },
             suspicion: (false, 0, None),
+            is_small: false,
             was_missed: false,
             is_excused: false,
             excuses: 0,
@@ -246,11 +276,11 @@ impl<K: Copy + Ord> Crashes<K> {
     /// Records the death of a process with the regions that it had. Returns the region that is held for it, if any.
     pub fn record_death(
         &mut self,
-        node: NodeKey,
+        victim: Victim,
         regions: impl IntoIterator<Item = Exposure<K>>,
         now: BootTime,
     ) -> Option<K> {
-        let (mut suspects, mut exposed) = (Vec::new(), BTreeSet::new());
+        let (node, mut suspects, mut exposed) = (victim.node, Vec::new(), BTreeSet::new());
         for Exposure { key, is_loaded, bytes } in regions {
             let is_known = self.records.contains_key(&key);
             if !is_known && self.records.len() >= MAX_RECORDS * if is_loaded { 1 } else { 2 } {
@@ -259,7 +289,16 @@ impl<K: Copy + Ord> Crashes<K> {
             let record = self.records.entry(key).or_insert_with(|| CrashRecord::new(node, now));
             let Phase::Admitted { loaded_at, .. } = record.phase else { continue };
             exposed.insert(key);
+            let was_small = if is_known { record.is_small } else { is_loaded && victim.bytes > 0 };
+            let is_small = was_small && victim.bytes <= SMALL_BYTES;
+            let has_survived =
+                is_loaded && loaded_at.is_some_and(|at| victim.alive_at.since(at) >= SMALL_PROOF_TIME);
+            if is_small && has_survived && Safeguard::SmallRegionsProveSooner.is_enabled() {
+                *record = CrashRecord { is_small, ..CrashRecord::new(node, now) };
+                continue;
+            }
             *record = CrashRecord {
+                is_small,
                 is_excused: record.is_excused,
                 excuses: record.excuses,
                 strikes: record.strikes.saturating_add(u32::from(is_known || !is_loaded)),

@@ -273,6 +273,13 @@ impl Leader {
     /// reuses its id or gets a new one. Keeping it would leak one record per frontend start.
     pub fn on_disconnect(&self, node: &NodeKey) {
         if let Some(mut entry) = self.nodes.get_mut(node) {
+            // The stream of a process that hangs closes much later, which says nothing about its last activity.
+            let (now, clock) = (self.clock.now(), self.nodes.silence_clock());
+            let is_on_time =
+                entry.heartbeats.is_some_and(|it| it.has_stream() && !it.is_overdue(&clock, now));
+            if is_on_time && entry.process == entry.holder.current() {
+                entry.write_health.disconnected_at = now;
+            }
             entry.udp_session = None;
             entry.heartbeats.iter_mut().for_each(Heartbeats::stream_ended);
             self.save_states(node, &mut entry);

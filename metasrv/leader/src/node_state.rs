@@ -108,7 +108,7 @@ pub struct Node {
     pub hot_keys: Option<SharedHotKeyCache>,
     /// The observed behaviour of the port at `addr`. For display only.
     pub port_evidence: Sparse<PortEvidence>,
-    /// Total read and write rates of the node's regions. For display only.
+    /// Total read and write rates, and total size, of the node's regions.
     pub throughput: Throughput,
     /// Id of the storage that the recorded process keeps its regions in. Empty if not reported.
     pub storage: Arc<str>,

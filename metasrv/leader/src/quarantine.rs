@@ -13,7 +13,7 @@ use metasrv_core::guard::Safeguard;
 use metasrv_core::health_verdict::Contact;
 use metasrv_core::id::{Epoch, NodeId, NodeKey, RegionId, Role};
 use metasrv_core::quarantine::{
-    CrashRecord, Crashes, Exposure, FailureRecord, Failures, Observation, PROOF_TIME, Phase,
+    CrashRecord, Crashes, Exposure, FailureRecord, Failures, Observation, PROOF_TIME, Phase, Victim,
 };
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::QuarantinedRegion;
@@ -148,6 +148,9 @@ impl Leader {
         let led: Vec<_> = attempted
             .map(|id| Exposure::new(*id, node.regions.granted_at(id).is_some(), node.loads.get(*id).bytes))
             .collect();
+        let mut victim = Victim::new(*key);
+        let [.., bytes] = node.throughput.rates_and_size();
+        (victim.bytes, victim.alive_at) = (bytes.unwrap_or(0), node.write_health.disconnected_at);
         let mut copied: BTreeSet<RegionId> = self.placements.regions_on(key).into_iter().collect();
         copied.extend(node.watched.keys());
         copied.retain(|id| !node.regions.contains_key(id));
@@ -161,13 +164,14 @@ impl Leader {
         if led.iter().any(|it| !it.is_loaded && state.writers.records().contains_key(&it.key)) {
             copied.clear();
         }
-        let writer = state.writers.record_death(*key, led, now);
+        let writer = state.writers.record_death(victim, led, now);
         // A copy that waits for its writer was not being loaded.
         copied.retain(|id| {
             node.follower_reports().state(*id).is_some() || !state.writers.records().contains_key(id)
         });
         let copy = state.copies.record_death(
-            *key,
+            // The reported size does not include copies.
+            Victim::new(*key),
             copied.iter().filter(|_| Safeguard::CopiesQuarantine.is_enabled()).map(expose),
             now,
         );

@@ -86,6 +86,8 @@ pub struct NodeHealth {
     pub checks_wanted: bool,
     /// When the datanode's port is probed next.
     pub next_probe_at: BootTime,
+    /// When the stream of a recorded process last closed while its heartbeats were on time.
+    pub disconnected_at: BootTime,
     /// The process whose loss the quarantine has counted. Cleared if that process returns.
     pub counted_death: Option<Incarnation>,
 }
@@ -101,6 +103,7 @@ impl Empty for NodeHealth {
         has_verified_port: false,
         checks_wanted: false,
         next_probe_at: BootTime::ZERO,
+        disconnected_at: BootTime::ZERO,
         counted_death: None,
     };
 }

@@ -21,7 +21,7 @@ fn run(regions: u64, poison: u64, seconds: u64) -> (Vec<u64>, Vec<u64>) {
                 .filter(|key| !is_loaded(*key))
                 .map(|key| Exposure::new(key, false, 0))
                 .collect();
-            crashes.record_death(node(), exposed, now);
+            crashes.record_death(Victim::new(node()), exposed, now);
             times.push(second);
         }
         let observe = |(key, record): (&u64, &CrashRecord)| {
@@ -63,7 +63,7 @@ fn the_unfinished_load_is_blamed_before_the_largest_region() {
         let (mut crashes, now) = (Crashes::default(), BootTime::from_millis(1));
         let regions =
             || [(1, 5), (2, 900), (3, 7)].map(|(key, bytes)| Exposure::new(key, key != unfinished, bytes));
-        (0..3).find_map(|_| crashes.record_death(node(), regions(), now))
+        (0..3).find_map(|_| crashes.record_death(Victim::new(node()), regions(), now))
     };
     assert_eq!((blamed(3), blamed(0)), (Some(3), Some(2)));
 }
@@ -71,17 +71,42 @@ fn the_unfinished_load_is_blamed_before_the_largest_region() {
 #[test]
 fn deaths_without_the_region_shorten_its_back_off_a_few_times() {
     let (mut crashes, at) = (Crashes::default(), |seconds: u64| BootTime::from_millis(seconds * 1_000));
-    crashes.record_death(node(), [Exposure::new(0, false, 0)], at(1));
+    crashes.record_death(Victim::new(node()), [Exposure::new(0, false, 0)], at(1));
     let mut levels = Vec::new();
     for round in 1..=7 {
         let now = at(round * 20);
         crashes.retry(&0);
         crashes.advance(&[(0, Some(Observation::new(node(), None, true, true)))], now);
-        assert_eq!(crashes.record_death(node(), [Exposure::new(0, false, 0)], now), Some(0));
-        crashes.record_death(node(), [Exposure::new(round, true, 0)], at(round * 20 + 5));
+        assert_eq!(crashes.record_death(Victim::new(node()), [Exposure::new(0, false, 0)], now), Some(0));
+        crashes.record_death(Victim::new(node()), [Exposure::new(round, true, 0)], at(round * 20 + 5));
         levels.push(crashes.records()[&0].level);
     }
     assert_eq!(levels, [1, 1, 1, 1, 1, 5, 6]);
+}
+
+/// Kills processes that report these sizes, each `survived` after it has loaded the region. Returns the number of the
+/// death at which the region is held.
+fn held_at(sizes: [u64; 6], survived: Duration) -> Option<usize> {
+    let (mut crashes, mut now) = (Crashes::default(), BootTime::from_millis(1));
+    let is_held = |bytes| {
+        now = now + Duration::from_millis(100);
+        crashes.advance(&[(0, Some(Observation::new(node(), Some(now), true, true)))], now);
+        now = now + survived;
+        let victim = Victim { node: node(), bytes, alive_at: now };
+        crashes.record_death(victim, [Exposure::new(0, true, 0)], now).is_some()
+    };
+    sizes.map(is_held).iter().position(|is_held| *is_held).map(|index| index + 1)
+}
+
+#[test]
+fn only_a_region_that_is_known_to_be_small_has_the_short_proof_time() {
+    let large = SMALL_BYTES + 1;
+    // A process that has just started reports no size yet.
+    assert_eq!(held_at([9, 0, 9, 0, 0, SMALL_BYTES], SMALL_PROOF_TIME), None);
+    assert_eq!(held_at([9; 6], SMALL_PROOF_TIME / 2), Some(3));
+    for sizes in [[0; 6], [0, 9, 9, 9, 9, 9], [large, 9, 9, 9, 9, 9], [9, large, 9, 9, 9, 9]] {
+        assert_eq!(held_at(sizes, SMALL_PROOF_TIME), Some(3), "{sizes:?}");
+    }
 }
 
 #[test]

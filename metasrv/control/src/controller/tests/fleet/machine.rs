@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use metasrv_core::grant::Reported;
 use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId};
+use metasrv_core::stats::NodeStat;
 use metasrv_core::time::{BootTime, Clock};
 use metasrv_leader::Handshake;
 use metasrv_leader::mailbox::{HeartbeatMailbox, PushedResponse};
@@ -231,6 +232,10 @@ impl Machines {
             stats.iter_mut().for_each(|stat| stat.wcus = (self.load_of.lock())(RegionId(stat.region_id)));
             let large = stats.iter_mut().filter(|stat| Some(RegionId(stat.region_id)) == *self.large.lock());
             large.for_each(|stat| stat.approximate_bytes = 64 << 20);
+            // The constant timestamp leaves the datanode's rates unknown.
+            let approximate_bytes = stats.iter().map(|stat| stat.approximate_bytes + 1_000).sum();
+            let totals = NodeStat { timestamp_ms: 1, approximate_bytes, ..NodeStat::default() };
+            leader.nodes().get_mut(&node).unwrap().throughput.record(&totals);
             leader.record_loads(&node, process, stats.iter().map(|stat| stat.wcus).sum(), &stats, now);
         }
         let held =

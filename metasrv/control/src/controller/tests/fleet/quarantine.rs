@@ -1,5 +1,7 @@
 //! Regions that kill processes or fail everywhere. Each rule has a test that fails without it.
 
+use std::time::Duration;
+
 use metasrv_base::conditions::Kind;
 use metasrv_core::id::RegionId;
 use metasrv_proto::admin::{AutoSharding, RetryRegionsRequest};
@@ -136,6 +138,40 @@ async fn intact_regions_whose_datanodes_died_for_other_reasons_return_soon() {
     }
     *world.machines.oversized.lock() = None;
     world.wait_until(25, |world| world.writable().contains(&region) && world.writable().len() == 64).await;
+}
+
+/// Kills and restarts the writer of a region eight times, each `delay` after it has got the lease. Returns whether
+/// that has quarantined a region.
+async fn chase(world: &mut World, region: RegionId, delay: Duration) -> bool {
+    for _ in 0..8 {
+        let writer = loop {
+            if !world.events("region_quarantined").await.is_empty() {
+                return true;
+            }
+            let writes = |id: &u64| world.machine(*id, |it| it.datanode.writes(region, world.now()));
+            match (1..=4).find(writes) {
+                Some(id) => break id,
+                None => tokio::time::sleep(Duration::from_millis(20)).await,
+            }
+        };
+        tokio::time::sleep(delay).await;
+        let spec = world.machine(writer, |machine| machine.spec.clone());
+        world.kill(writer);
+        world.start(writer, spec);
+    }
+    false
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_series_of_kills_is_blamed_only_on_a_large_region_or_an_early_death() {
+    for (is_large, delay_ms, is_blamed) in [(false, 800, false), (false, 200, true), (true, 800, true)] {
+        let mut world = fenced(4).await;
+        let region = world.regions_of(1)[0];
+        *world.machines.large.lock() = is_large.then_some(region);
+        sleep(3).await;
+        let is_held = chase(&mut world, region, Duration::from_millis(delay_ms)).await;
+        assert_eq!(is_held, is_blamed, "large: {is_large}, killed after {delay_ms} ms");
+    }
 }
 
 #[tokio::test(start_paused = true)]
