@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use metasrv_core::quarantine::PROOF_TIME;
 use metasrv_proto::admin::{MergeRequest, SplitRequest};
 use metasrv_tests::wait::{now, reach};
 
@@ -26,6 +27,10 @@ const WATCHED_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Time for the writers to reach their interval before a fault.
 const WARM_UP: Duration = Duration::from_millis(200);
+
+/// Pause between two kills of a datanode. Earlier kills look like a region that kills its processes, which the leader
+/// quarantines. The margin covers the heartbeat that shows the region's survival.
+const BETWEEN_KILLS: Duration = PROOF_TIME.saturating_add(Duration::from_millis(1_500));
 
 /// Longest time from the request to the kill. Some kills come before the change is stored, and others after it is complete.
 const MAX_KILL_DELAY_MS: u64 = 15;
@@ -61,6 +66,9 @@ pub async fn run(
         }
         .map_err(text)
     };
+    if fault == KeyspaceFault::NodeKill && round > 1 {
+        tokio::time::sleep(BETWEEN_KILLS).await;
+    }
     let routes = reach("the keyspace is shown", async || meta.keyspaces().show(RANGED).await.map_err(text))
         .await?
         .routes;
