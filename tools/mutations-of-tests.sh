@@ -102,6 +102,7 @@ try ProbationHolds metasrv-control fleet::impairment::a_flapping_datanode
 try SuspectsOpenApart metasrv-core quarantine
 try OtherDeathsExcuse metasrv-core quarantine
 try SmallRegionsProveSooner metasrv-control fleet::quarantine::a_series_of_kills
+try MigrationProves metasrv-control fleet::quarantine::a_migration
 try LastDatanodeIsSpared metasrv-control fleet::quarantine::without_a_supervisor
 try QuarantineIsStored metasrv-control fleet::quarantine::a_new_leader
 try CopiesWaitForWriter metasrv-control fleet::quarantine::a_new_follower_waits

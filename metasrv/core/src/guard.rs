@@ -160,6 +160,7 @@ rules! {
         SuspectsOpenApart = "regions that were being opened at the same crashes are retried in separate batches",
         OtherDeathsExcuse = "the back-off of a quarantined region starts again if processes also die without it",
         SmallRegionsProveSooner = "a small region is not blamed for the death of a process that has served it for 0.5 s",
+        MigrationProves = "a region is not blamed for the deaths before its last completed migration",
         LastDatanodeIsSpared = "a quarantined region is not retried automatically on the last datanode of its storage",
         QuarantineIsStored = "a new leader continues the quarantine of a region that kills processes",
         CopiesWaitForWriter = "after a crash, no new follower loads a region until its writer has survived it",

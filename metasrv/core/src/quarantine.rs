@@ -5,7 +5,7 @@
 //!
 //! When a process dies, each region that it was loading, or had loaded within [`PROOF_TIME`], gets a *strike*. A
 //! region that survives that time on any process loses all its strikes. A region of a process with little data needs
-//! only [`SMALL_PROOF_TIME`].
+//! only [`SMALL_PROOF_TIME`]. A completed migration clears the strikes too.
 //!
 //! | strikes | consequence |
 //! | --- | --- |
@@ -347,6 +347,13 @@ impl<K: Copy + Ord> Crashes<K> {
     pub fn record_target(&mut self, key: &K, target: NodeKey) {
         if let Some(record) = self.records.get_mut(key) {
             record.target = Some(target);
+        }
+    }
+
+    /// Forgets a region after a completed migration, in which two processes have survived it.
+    pub fn record_migration(&mut self, key: &K) {
+        if !self.is_waiting(key) && Safeguard::MigrationProves.is_enabled() {
+            self.records.remove(key);
         }
     }
 

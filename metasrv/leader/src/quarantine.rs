@@ -218,6 +218,11 @@ impl Leader {
         moves.for_each(|(region, to)| state.writers.record_target(&region, to));
     }
 
+    /// Stops watching a region that has migrated.
+    pub fn record_migration(&self, region: RegionId) {
+        self.quarantine.lock().writers.record_migration(&region);
+    }
+
     /// Observes all watched regions. Returns their number, and the regions that their datanodes may open now.
     pub fn advance_quarantine(&self, now: BootTime) -> (usize, Vec<(RegionId, NodeKey)>) {
         // Observing locks node entries, which must be locked before the quarantine. So it works on a copy.
@@ -332,16 +337,13 @@ impl Leader {
         self.quarantine.lock().copies.is_waiting(&(region, *node))
     }
 
-    /// Returns the regions that have a quarantined copy. Automatic moves leave them alone.
-    pub fn regions_with_quarantined_copies(&self) -> Vec<RegionId> {
+    /// Returns the regions that automatic moves leave alone: those with a quarantined copy, and those that are open
+    /// with a strike, which a move would clear.
+    pub fn suspect_regions(&self) -> Vec<RegionId> {
         let state = self.quarantine.lock();
-        state
-            .copies
-            .records()
-            .iter()
-            .filter(|(_, record)| record.is_waiting())
-            .map(|((id, _), _)| *id)
-            .collect()
+        let copied = state.copies.records().iter().filter(|(_, it)| it.is_waiting()).map(|((id, _), _)| *id);
+        let unproven = state.writers.records().iter().filter(|(_, it)| it.strikes > 0 && !it.is_waiting());
+        copied.chain(unproven.map(|(id, _)| *id)).collect()
     }
 
     /// Returns whether the quarantine lets a region leave its live datanode now.

@@ -248,6 +248,7 @@ impl Procedure for MigrationRun {
                 tracing::info!(%term, procedure = %id, %region, %from, %to, ?took, "migration done");
                 cx.migration_durations.record(took);
                 cx.leader.count_migration("done");
+                cx.leader.record_migration(region);
                 Ok(())
             }
             Some(end @ End::Undone(_)) => {

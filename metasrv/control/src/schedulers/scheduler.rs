@@ -43,7 +43,7 @@ pub struct ClusterView {
     /// The complete keyspaces, by id.
     pub keyspaces: Arc<BTreeMap<u64, KnownKeyspace>>,
     pub clusters: BTreeMap<ClusterId, ClusterState>,
-    /// The regions that a procedure or a failover has claimed, or that have a quarantined copy.
+    /// The regions that a procedure or a failover has claimed, and those that the quarantine suspects.
     pub claimed: BTreeSet<RegionId>,
     /// Replies to queries for split keys since the scheduler's last plan.
     pub split_hints: Vec<SplitHint>,
@@ -116,7 +116,7 @@ impl ClusterView {
                 .regions()
                 .into_iter()
                 .chain(cx.followers.preloads.keys().copied())
-                .chain(cx.leader.regions_with_quarantined_copies())
+                .chain(cx.leader.suspect_regions())
                 .collect(),
             split_hints,
             balance_mode: cx.settings.balance_mode(),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use metasrv_base::conditions::Kind;
 use metasrv_core::id::RegionId;
-use metasrv_proto::admin::{AutoSharding, RetryRegionsRequest};
+use metasrv_proto::admin::{AutoSharding, MigrateRegionRequest, RetryRegionsRequest};
 
 use super::impairment::fenced;
 use super::machine::Spec;
@@ -140,26 +140,29 @@ async fn intact_regions_whose_datanodes_died_for_other_reasons_return_soon() {
     world.wait_until(25, |world| world.writable().contains(&region) && world.writable().len() == 64).await;
 }
 
-/// Kills and restarts the writer of a region eight times, each `delay` after it has got the lease. Returns whether
-/// that has quarantined a region.
-async fn chase(world: &mut World, region: RegionId, delay: Duration) -> bool {
-    for _ in 0..8 {
-        let writer = loop {
-            if !world.events("region_quarantined").await.is_empty() {
-                return true;
-            }
-            let writes = |id: &u64| world.machine(*id, |it| it.datanode.writes(region, world.now()));
-            match (1..=4).find(writes) {
-                Some(id) => break id,
-                None => tokio::time::sleep(Duration::from_millis(20)).await,
-            }
-        };
+/// Waits until a region has a writer, and returns its id. Returns `None` once any region has been quarantined.
+async fn next_writer(world: &World, region: RegionId) -> Option<u64> {
+    while world.events("region_quarantined").await.is_empty() {
+        let writes = |id: &u64| world.machine(*id, |it| it.datanode.writes(region, world.now()));
+        match (1..=4).find(writes) {
+            Some(id) => return Some(id),
+            None => tokio::time::sleep(Duration::from_millis(20)).await,
+        }
+    }
+    None
+}
+
+/// Kills and restarts the writer of a region `times` times, each `delay` after it has got the lease. Returns the next
+/// writer.
+async fn chase(world: &mut World, region: RegionId, times: usize, delay: Duration) -> Option<u64> {
+    for _ in 0..times {
+        let writer = next_writer(world, region).await?;
         tokio::time::sleep(delay).await;
         let spec = world.machine(writer, |machine| machine.spec.clone());
         world.kill(writer);
         world.start(writer, spec);
     }
-    false
+    next_writer(world, region).await
 }
 
 #[tokio::test(start_paused = true)]
@@ -169,9 +172,26 @@ async fn a_series_of_kills_is_blamed_only_on_a_large_region_or_an_early_death() 
         let region = world.regions_of(1)[0];
         *world.machines.large.lock() = is_large.then_some(region);
         sleep(3).await;
-        let is_held = chase(&mut world, region, Duration::from_millis(delay_ms)).await;
-        assert_eq!(is_held, is_blamed, "large: {is_large}, killed after {delay_ms} ms");
+        let writer = chase(&mut world, region, 8, Duration::from_millis(delay_ms)).await;
+        assert_eq!(writer.is_none(), is_blamed, "large: {is_large}, killed after {delay_ms} ms");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_migration_clears_a_region_of_earlier_deaths() {
+    let mut world = World::new(Installation::NewWithFencing, vec![Spec::default(); 4]).await;
+    world.create_keyspace(1, AutoSharding::Off).await;
+    world.wait_until(5, |world| !world.writable().is_empty()).await;
+    let (region, delay) = (*world.writable().first().unwrap(), Duration::from_millis(200));
+    *world.machines.large.lock() = Some(region);
+    sleep(3).await;
+    let writer = chase(&mut world, region, 2, delay).await.unwrap();
+    sleep(1).await;
+    let to_node = Some(writer % 4 + 1);
+    world.send(MigrateRegionRequest { region_id: region.0, to_node, reason: String::new() }).await.unwrap();
+    sleep(1).await;
+    assert_eq!(next_writer(&world, region).await, to_node);
+    assert!(chase(&mut world, region, 1, delay).await.is_some());
 }
 
 #[tokio::test(start_paused = true)]
