@@ -6,12 +6,12 @@
 //!
 //! An epoch can also increase while the region stays on its datanode, after a split, a merge or an undone
 //! migration. The writer then continues under the lower epoch until it learns of the new one, and is still
-//! the only writer. The check therefore exempts that datanode's newest process, or all its processes if the
-//! region's range changed.
+//! the only writer. The check therefore exempts all processes of that datanode in those cases. If the epoch
+//! increases for a restarted process, it exempts only the newest one.
 //!
 //! The check is skipped in fencing mode.
 
-use super::{Invariant, Moment, route_changes};
+use super::{Invariant, Moment, number, route_changes};
 use crate::datanode::Process;
 
 /// Checks I7: all leases under older epochs have ended before a region gets a new writer.
@@ -27,19 +27,23 @@ impl Invariant for Accounted {
         if moment.world.settings.fencing {
             return Ok(());
         }
-        for change in moment.commits.iter().flat_map(route_changes) {
+        let changes = moment.commits.iter().flat_map(|commit| {
+            let is_of_procedure = commit.changes.iter().any(|it| number(&it.key, "procedure/").is_some());
+            route_changes(commit).into_iter().map(move |change| (change, is_of_procedure))
+        });
+        for (change, is_of_procedure) in changes {
             let (Some(before), Some(after)) = (&change.before, &change.after) else { continue };
             if after.epoch == before.epoch {
                 continue;
             }
-            // After a split or merge, any process of the datanode may be the writer. A newer process may have
-            // started that is not recorded yet.
-            let has_other_keys = before.range != after.range;
+            // After a split, a merge or a rollback, any process of the datanode may be the writer. A newer
+            // process may have started that is not recorded yet.
+            let keeps_writer = is_of_procedure || before.range != after.range;
             let stays = |process: &Process| {
                 let newest = moment.world.processes.iter().filter(|other| other.node == process.node);
                 before.node_id == after.node_id
                     && process.node == after.node_id
-                    && (has_other_keys || newest.map(|other| other.serial).max() == Some(process.serial))
+                    && (keeps_writer || newest.map(|other| other.serial).max() == Some(process.serial))
             };
             for process in moment.world.processes.iter().filter(|process| !stays(process)) {
                 let epoch = process.writes(change.region).filter(|epoch| *epoch < after.epoch);
