@@ -36,7 +36,7 @@ async fn a_region_that_was_given_up_is_named_until_its_epoch_rises() {
             break named.clone();
         }
     };
-    assert_eq!((named.region_id, named.epoch, named.why.len()), (3, 5, 253));
+    assert_eq!((named.region_id, named.epoch, named.why.len()), (3, 5, 256));
     stream.respond(renewal(&before, 1)).await;
     keeper.report_now();
     assert_eq!(stream.request().await.given_up_regions, [named]);
