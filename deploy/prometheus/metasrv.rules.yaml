@@ -105,7 +105,7 @@ groups:
           description: 'If a datanode dies now, its regions stay without a writer. Run `metactl failover show`.'
           runbook_url: docs/runbook.md#metasrvfailoverspaused
       - alert: MetasrvConditionBad
-        expr: 'max by (job, namespace, cluster, env, installation, condition) (metasrv_conditions{condition!~"duplicate_replica_name|replica_too_old|storage_not_named|etcd_version|storage_changed|storage_copied|keyspace_spans_storages|no_successor|outside_zones|port_unreachable|node_impaired|writes_stuck|storage_down|fleet_uneven|balance_blocked|lease_bound_datanodes|sharding_fails|restore_unconfirmed|followers_missing|followers_unsupported|requests_fail|region_quarantined|etcd_member_down|certificate_expires|name_lookup_slow|store_limits"}) > 0'
+        expr: 'max by (job, namespace, cluster, env, installation, condition) (metasrv_conditions{condition!~"duplicate_replica_name|replica_too_old|storage_not_named|etcd_version|storage_changed|storage_copied|keyspace_spans_storages|no_successor|outside_zones|port_unreachable|node_impaired|writes_stuck|storage_down|fleet_uneven|balance_blocked|lease_bound_datanodes|sharding_fails|restore_unconfirmed|followers_missing|followers_unsupported|requests_fail|region_quarantined|etcd_member_down|etcd_growing|certificate_expires|name_lookup_slow|store_limits"}) > 0'
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -311,6 +311,14 @@ groups:
           summary: '{{ $value }} members of etcd do not respond.'
           description: 'One more failure may cost etcd its majority. Run `metactl status`.'
           runbook_url: docs/runbook.md#metasrvetcdmemberdown
+      - alert: MetasrvEtcdGrowing
+        expr: 'min by (job, namespace, cluster, env, installation) (metasrv_etcd_full_in_seconds > 0)'
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: 'etcd grows without compaction, and will be full in about {{ $value | humanizeDuration }}.'
+          description: 'When etcd is full, no region can fail over. Run `metactl doctor`.'
+          runbook_url: docs/runbook.md#metasrvetcdgrowing
       - alert: MetasrvPeerCertificateExpires
         expr: 'max by (job, namespace, cluster, env, installation) (metasrv_conditions{condition="certificate_expires"}) > 0'
         for: 10m

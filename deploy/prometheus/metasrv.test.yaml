@@ -546,6 +546,18 @@ tests:
       - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
         eval_time: 8m
         exp_samples: [{labels: '{alertname="MetasrvEtcdMemberDown"}', value: 1}]
+  - name: etcd grows without compaction
+    interval: 15s
+    input_series:
+      - {series: 'metasrv_leader{job="metasrv",instance="a:3003"}', values: '1x200'}
+      - {series: 'metasrv_etcd_full_in_seconds{job="metasrv",instance="a:3003"}', values: '0x19 7200x80'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 6m
+        exp_samples: []
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 8m
+        exp_samples: [{labels: '{alertname="MetasrvEtcdGrowing"}', value: 1}]
   - name: the condition certificate_expires lasts
     interval: 15s
     input_series:

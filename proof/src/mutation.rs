@@ -3,7 +3,7 @@
 //! A mutation disables a safety rule of the core, or injects a bug into a model. Its search runs on one thread, so the
 //! numbers of states and steps are reproducible.
 
-use metasrv_core_proof::guard::Rule;
+use metasrv_core_proof::guard::{self, Rule, Safeguard};
 
 use crate::copies::{self, Copies};
 use crate::election::{self, Elections};
@@ -221,6 +221,8 @@ pub const SCOPES: [Scope; 31] = [
 pub enum Mutation {
     /// A safety rule of the core is disabled.
     Without(Rule),
+    /// A safeguard of the core is disabled.
+    WithoutSafeguard(Safeguard),
     /// A bug is injected into the model's copy of the code around the core.
     With(Slip),
 }
@@ -229,13 +231,15 @@ impl Mutation {
     /// Returns all mutations.
     pub fn all() -> impl Iterator<Item = Mutation> {
         let rules = Rule::MODEL.iter().copied().map(Mutation::Without);
-        rules.chain(Slip::ALL.iter().copied().map(Mutation::With))
+        let safeguards = Safeguard::MODEL.iter().copied().map(Mutation::WithoutSafeguard);
+        rules.chain(safeguards).chain(Slip::ALL.iter().copied().map(Mutation::With))
     }
 
     /// Returns the name of the rule or bug.
     pub fn name(self) -> &'static str {
         match self {
             Mutation::Without(rule) => rule.name(),
+            Mutation::WithoutSafeguard(safeguard) => safeguard.name(),
             Mutation::With(slip) => slip.name(),
         }
     }
@@ -244,6 +248,7 @@ impl Mutation {
     pub fn says(self) -> &'static str {
         match self {
             Mutation::Without(rule) => rule.says(),
+            Mutation::WithoutSafeguard(safeguard) => safeguard.says(),
             Mutation::With(slip) => slip.says(),
         }
     }
@@ -281,17 +286,22 @@ impl Mutation {
                 // The remaining rules of `Rule::MODEL` concern region sets. Rules outside that list are not searched.
                 _ => SETS,
             },
+            Mutation::WithoutSafeguard(_) => SETS,
             Mutation::With(slip) => scope_of_slip(slip),
         }
     }
 
     /// Searches this mutation's scope with the mutation applied.
     pub fn search(self) -> Outcome {
-        let (without, slip) = match self {
-            Mutation::Without(rule) => (Some(rule), None),
-            Mutation::With(slip) => (None, Some(slip)),
+        let (without, safeguard, slip) = match self {
+            Mutation::Without(rule) => (Some(rule), None, None),
+            Mutation::WithoutSafeguard(safeguard) => (None, Some(safeguard), None),
+            Mutation::With(slip) => (None, None, Some(slip)),
         };
-        search_in(self.scope(), without, slip, Effort { threads: 1, most: Some(BUDGET) })
+        guard::remove_safeguard(safeguard);
+        let outcome = search_in(self.scope(), without, slip, Effort { threads: 1, most: Some(BUDGET) });
+        guard::remove_safeguard(None);
+        outcome
     }
 
     /// Formats this mutation and its outcome as a row of the table that `make mutations-of-model` prints.

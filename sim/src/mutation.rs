@@ -87,7 +87,7 @@ impl Mutation {
             }
             #[cfg(feature = "mutations")]
             Mutation::WithoutSafeguard(rule) => {
-                metasrv_core::guard::remove_safeguard(rule);
+                metasrv_core::guard::remove_safeguard(Some(rule));
                 Ok(())
             }
             #[cfg(not(feature = "mutations"))]

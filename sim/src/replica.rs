@@ -49,6 +49,7 @@ pub fn config(host: &str, timing: Timing) -> Config {
         balance_delay: None,
         follower_replace_after: None,
         renewal_lane: true,
+        etcd_compaction: false,
         initial_fencing: false,
         console: Default::default(),
         log: LogConfig { level: "info".to_owned(), format: LogFormat::Text },
@@ -70,9 +71,9 @@ pub async fn run(
 ) {
     let name = config.name.clone();
     let incoming = network.listen(PORT);
-    let lanes = vec![network.lane(PORT)];
+    let udp_socket = Some(network.lane(PORT));
     let dialer = Dialer::over(Arc::new(network));
-    let environment = Environment { udp_sockets: lanes, ..Environment::plain(clock, dialer, incoming) };
+    let environment = Environment { udp_socket, ..Environment::plain(clock, dialer, incoming) };
     METRICS.with_borrow_mut(|all| all.push(Arc::clone(&environment.metrics)));
     match serve_in(environment, config, Some(faults), shutdown).await {
         Ok(()) => trace.say(&name, "the replica has ended"),

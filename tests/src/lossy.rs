@@ -47,9 +47,10 @@ pub struct LossyNode {
 }
 
 impl LossyNode {
-    /// Starts one behind a clear link.
-    pub fn start(peers: &[String], id: u64) -> LossyNode {
-        let ((link, seen), regions) = (watch::channel(Link::Clear), Arc::new(Regions::default()));
+    /// Starts one behind a clear link. If `fences`, it names a storage that fencing mode admits.
+    pub fn start(peers: &[String], id: u64, fences: bool) -> LossyNode {
+        let (link, seen) = watch::channel(Link::Clear);
+        let regions = Arc::new(Regions { fences, ..Regions::default() });
         let config = MetaClientConfig {
             dialer: Dialer::over(Arc::new(Relay(seen))),
             ..MetaClientConfig::new(peers, Role::Datanode, id)
@@ -73,6 +74,7 @@ impl LossyNode {
 
 #[derive(Default)]
 struct Regions {
+    fences: bool,
     led: Mutex<HashSet<RegionId>>,
     missed: AtomicU64,
 }
@@ -90,6 +92,9 @@ impl RegionServer for Regions {
     }
     fn stats(&self) -> Vec<RegionStat> {
         Vec::new()
+    }
+    fn storage(&self) -> Option<Storage> {
+        self.fences.then(|| Storage { id: "lossy".to_owned(), fences: true })
     }
     async fn set_role(&self, region: RegionId, _: Epoch, role: RegionRole) {
         let mut led = self.led.lock().expect("no panic");

@@ -19,6 +19,16 @@ const FILLER: &str = "/filler";
 /// Defragmenting takes milliseconds; a loaded machine takes longer.
 const LIMIT: Duration = Duration::from_secs(20);
 
+/// etcd's metric for the bytes of all keys and values that were put.
+pub const PUT_BYTES: &str = "etcd_debugging_mvcc_total_put_size_in_bytes";
+
+/// Returns the value of a metric without labels, from the first member.
+pub async fn etcd_metric(etcd: &Etcd, name: &str) -> f64 {
+    let page = crate::http::get(&etcd.addr(0), "/metrics").await.expect("etcd's metrics").body;
+    let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
+    value.unwrap_or_else(|| panic!("etcd has no metric {name}"))
+}
+
 /// A store on this etcd, to look at what is there, and to meddle with it.
 pub fn store(etcd: &Etcd) -> EtcdStore {
     EtcdStore::new(&etcd.endpoints()).expect("an etcd that serves")

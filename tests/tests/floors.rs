@@ -8,7 +8,10 @@ use crate::architecture::{Source, code, report, sources};
 
 /// The layers of each crate, from the top down. Modules of one layer do not import each other.
 const LAYERS: [(&str, &[&str]); 3] = [
-    ("metasrv/store/src", &["installation", "routes", "mirror snapshot", "etcd", "schema", "store"]),
+    (
+        "metasrv/store/src",
+        &["installation", "routes", "mirror snapshot", "etcd", "schema", "dense_map store"],
+    ),
     (
         "metasrv/control/src",
         &["controller", "commands", "state", "schedulers", "monitors", "failover", "procedures", "context"],

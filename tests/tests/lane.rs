@@ -6,12 +6,14 @@ use std::time::Duration;
 use datanode::RegionId;
 use metasrv_proto::udp_renewal::{BYTES, Datagram, Key, Kind};
 use metasrv_tests::cluster::Cluster;
-use metasrv_tests::load::lane::{fleet, metric, on_lane};
+use metasrv_tests::load::lane::{SMALL_FLEET, fleet, metric, on_lane};
 use metasrv_tests::load::node::{Datanode, NodeClient};
-use metasrv_tests::lossy::Link;
+use metasrv_tests::load::wire::Caller as _;
+use metasrv_tests::lossy::{Link, LossyNode};
 use metasrv_tests::metactl;
 use metasrv_tests::wait::{eventually, throughout, within};
 use tokio::net::UdpSocket;
+use tokio::task::JoinSet;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
@@ -116,4 +118,68 @@ async fn status_says_who_uses_the_lane() {
             _ => eventually(LIMIT, "status tells", is_shown).await,
         }
     }
+}
+
+/// Goal: the pace follows the fleet's size and mode on open streams, and `status` shows it. Method: one datanode on the SDK with a
+/// region, and one of a released version without. The fleet outgrows the small budget, and then switches to fencing mode.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_pace_follows_the_fleet() {
+    let cluster = Cluster::builder().timing("10s", "60s", "1s").start().await;
+    let addr = cluster.addrs().remove(0);
+    let node = |id| Datanode::new(id, 0, &Arc::default()).on_shared_storage();
+    let shows = async |wanted: u64| {
+        eventually(LIMIT, &format!("status shows an interval of {wanted} ms"), async || {
+            let shown = metactl::on(&cluster, "status -o json").await.document()["lane_interval_ms"].clone();
+            if shown == wanted { Ok(()) } else { Err(shown) }
+        })
+        .await
+    };
+    let sdk = LossyNode::start(&cluster.addrs(), 1, true);
+    cluster.connected(&[1]).await;
+    cluster.create_regions(1, Some(1)).await;
+    on_lane(&cluster, 1).await;
+    shows(100).await;
+
+    let mut released = NodeClient::connect(&addr, node(2).released()).await.unwrap();
+    let mut others = JoinSet::new();
+    for id in 3..u64::from(SMALL_FLEET) * 6 / 5 {
+        let (addr, node) = (addr.clone(), node(id));
+        others.spawn(async move {
+            let mut client = NodeClient::connect(&addr, node).await.unwrap();
+            while client.call().await.is_ok() {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        });
+    }
+    shows(0).await;
+    on_lane(&cluster, 0).await;
+    eventually(LIMIT, "the SDK sends no datagram between two heartbeats", async || {
+        let before = (metric(&cluster, "datagrams_total").await, sdk.task.responses());
+        released.call().await.unwrap();
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let after = (metric(&cluster, "datagrams_total").await, sdk.task.responses());
+        if after.0 == before.0 && after.1 > before.1 {
+            Ok(())
+        } else {
+            Err(format!("{before:?}, then {after:?}"))
+        }
+    })
+    .await;
+
+    // The released datanode cannot be told to pause. It gets no answer, which makes it back off.
+    released.call().await.unwrap();
+    let (first, key) = released.lane().unwrap();
+    let declined = async || metric(&cluster, r#"datagrams_total{outcome="declined"}"#).await;
+    let (socket, before) = (UdpSocket::bind("127.0.0.1:0").await.unwrap(), declined().await);
+    socket.send_to(&Datagram { sequence: 1, ..first }.sign(&key), &addr).await.unwrap();
+    eventually(LIMIT, "the datagram is handled", async || {
+        if declined().await > before { Ok(()) } else { Err("not yet") }
+    })
+    .await;
+    assert!(socket.try_recv(&mut [0; BYTES]).is_err());
+
+    assert_eq!(metactl::on(&cluster, "fencing on").await.code, 0);
+    shows(100).await;
+    on_lane(&cluster, 1).await;
+    assert_eq!((sdk.task.streams(), sdk.missed_leases()), (1, 0));
 }

@@ -262,7 +262,16 @@ impl Mirrored {
                 return Err("it holds nothing".to_owned());
             };
             let listed = MirroredState::from_records(&self.keys, mirrored.revision, &page.records);
-            if mirrored == listed { Ok(()) } else { Err(format!("{:?}", mirrored.difference(&listed))) }
+            if mirrored == listed {
+                Ok(())
+            } else {
+                Err(format!(
+                    "at revision {}, it has {} of {} routes",
+                    mirrored.revision,
+                    mirrored.regions(),
+                    listed.regions()
+                ))
+            }
         })
         .await;
     }

@@ -3,13 +3,17 @@
 // A test fails by panicking.
 use std::time::Duration;
 
+use metasrv::schema::keys::Keys;
+use metasrv::schema::record;
+use metasrv::store::{Change, Store as _, Txn};
 use metasrv_core::digest::Digest;
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::procedure::instruction::{HeldAs, OpenRegion};
-use metasrv_proto::admin::{Capability, RegionSet, RenewedSet};
+use metasrv_proto::admin::{Capability, RegionSet, RenewedSet, RouteRecord};
 use metasrv_proto::meta::{HeartbeatRequest, HeartbeatResponse};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::node::{FakeNode, Identity};
+use metasrv_tests::space;
 use metasrv_tests::wait::eventually;
 use prost::Message as _;
 
@@ -157,4 +161,33 @@ async fn a_datanode_and_its_leader_never_need_the_list_again() {
     let page = cluster.replicas[0].metrics().await.unwrap();
     let wanted = page.lines().find_map(|line| line.strip_prefix("metasrv_region_lists_wanted_total "));
     assert_eq!(wanted, Some("0"), "{page}");
+}
+
+/// Goal: an unchanged datanode does not list its regions to a new leader, and a changed one does. Method: count the lists that each
+/// new leader receives. The second change of leader comes after a route was raised behind the datanode's back.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_leader_gets_a_list_only_if_the_digest_differs() {
+    let mut cluster = Cluster::steady().replicas(2).datanodes(1).start().await;
+    cluster.connected(&[1]).await;
+    let region = RegionId(cluster.create_regions(20, Some(1)).await[0].region_id);
+    cluster.all_writable(20, LONG).await;
+    for lists in [0.0, 1.0] {
+        let leader = cluster.leader().await;
+        if lists > 0.0 {
+            let (store, key) =
+                (space::store(cluster.etcd.as_ref().unwrap()), Keys::new("/metasrv").region(region));
+            let route = record::decode_route(&store.get(&key).await.unwrap().unwrap()).unwrap();
+            let value = record::encode_route(&RouteRecord { epoch: route.epoch + 1, ..route });
+            store
+                .commit(Txn { compares: Vec::new(), changes: vec![Change::Put { key, value }] })
+                .await
+                .unwrap();
+        }
+        cluster.replicas[leader.replica].terminate(LONG).await;
+        let next = cluster.leader_after(leader.term).await;
+        cluster.all_writable(20, LONG).await;
+        assert_eq!(cluster.replicas[next.replica].metric("metasrv_region_lists_total").await, Ok(lists));
+        cluster.start_replica(leader.replica);
+        cluster.queue(next).await;
+    }
 }

@@ -27,6 +27,7 @@ mod embedded;
 mod etcd_auth;
 mod etcd_clusters;
 mod etcd_contract;
+mod etcd_growth;
 mod etcd_model;
 mod etcd_outages;
 mod etcd_quiet;

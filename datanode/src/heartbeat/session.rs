@@ -62,6 +62,9 @@ pub(crate) struct DatanodeSession {
     had_stream: bool,
     /// Whether the connected leader supports digests of region sets.
     supports_digests: bool,
+    /// Whether the last leader supported a handshake without a list of regions. If the next one does not, it
+    /// asks for the list.
+    supports_digest_handshake: bool,
     /// Whether this datanode and the connected leader both support followers.
     reports_followers: bool,
     /// Time at which the batched changes of followers are reported. `None` if there are none.
@@ -85,18 +88,13 @@ impl DatanodeSession {
             batch_deadline: None,
             had_stream: false,
             supports_digests: false,
+            supports_digest_handshake: false,
             reports_followers: false,
             follower_deadline: None,
             followers_reported_at: None,
             last_logged_error: None,
             udp_task: JoinSet::new(),
         }
-    }
-
-    /// Builds a handshake or scheduled heartbeat. It lists either all open regions, or their digest and the
-    /// changes.
-    fn report(&mut self, kind: ReportKind) -> HeartbeatRequest {
-        self.request(kind, self.shared.keeper.report(kind == ReportKind::Handshake, self.supports_digests))
     }
 
     /// Builds a heartbeat that is sent between two scheduled ones.
@@ -167,16 +165,24 @@ impl SessionNode for DatanodeSession {
     type End = String;
 
     fn handshake(&mut self) -> HeartbeatRequest {
-        let mut handshake = self.report(ReportKind::Handshake);
-        let wants_lane = self.shared.udp_enabled.load(Ordering::Relaxed);
-        handshake.capabilities.extend(wants_lane.then_some(i32::from(Capability::RenewalLane)));
+        let keeper = &self.shared.keeper;
+        let report = if self.supports_digest_handshake {
+            keeper.digest_handshake()
+        } else {
+            keeper.report(true, true)
+        };
+        let mut handshake = self.request(ReportKind::Handshake, report);
+        handshake.capabilities.push(Capability::DigestHandshake.into());
+        if self.shared.udp_enabled.load(Ordering::Relaxed) {
+            handshake.capabilities.extend([Capability::RenewalLane, Capability::LanePace].map(i32::from));
+        }
         let has_ranges = handshake.capabilities.contains(&Capability::KeyRanges.into());
         handshake.capabilities.extend(has_ranges.then_some(i32::from(Capability::HotKeys)));
         handshake
     }
 
     fn heartbeat(&mut self) -> HeartbeatRequest {
-        self.report(ReportKind::Scheduled)
+        self.request(ReportKind::Scheduled, self.shared.keeper.report(false, self.supports_digests))
     }
 
     async fn unscheduled(&mut self) -> HeartbeatRequest {
@@ -216,6 +222,14 @@ impl SessionNode for DatanodeSession {
         self.shared.has_stream.store(true, Ordering::Relaxed);
         self.shared.served.reset();
         self.supports_digests = stream.understands(Capability::RegionSets);
+        let could_omit_list = std::mem::replace(
+            &mut self.supports_digest_handshake,
+            stream.understands(Capability::DigestHandshake),
+        );
+        if could_omit_list && !self.supports_digests {
+            // This leader has taken the handshake for an empty list.
+            self.shared.keeper.report_now();
+        }
         self.batch_deadline = None;
         if let Some(followers) = &self.shared.keeper.followers {
             self.reports_followers = stream.understands(Capability::Followers);
@@ -225,13 +239,21 @@ impl SessionNode for DatanodeSession {
         self.shared.streams.fetch_add(1, Ordering::Relaxed);
         let leader = stream.leader();
         tracing::info!(leader = leader.addr, term = leader.term, "heartbeat stream opened");
-        if let Some((offer, term)) = stream.lane() {
-            self.udp_task
-                .spawn(UdpRenewer::new(Arc::clone(&self.shared), &offer, term).run(leader.addr.clone()));
-        }
+        let lane_interval = stream.lane().map(|(offer, term)| {
+            let (sender, interval_ms) = watch::channel(offer.interval_ms);
+            let renewer = UdpRenewer::new(Arc::clone(&self.shared), &offer, term);
+            self.udp_task.spawn(renewer.run(leader.addr.clone(), interval_ms));
+            sender
+        });
         let shared = Arc::clone(&self.shared);
         move |response| {
             tracing::trace!(sequence = response.sequence, "heartbeat response received");
+            if let Some((sender, interval_ms)) = lane_interval.as_ref().zip(response.lane_interval_ms) {
+                sender.send_replace(interval_ms);
+            }
+            if let Some(interval_ms) = response.stats_interval_ms {
+                shared.keeper.set_stats_interval(interval_ms);
+            }
             if response.region_lease.is_some() {
                 shared.keeper.health.set_storage_changed(response.storage_changed);
             }

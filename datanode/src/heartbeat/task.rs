@@ -270,8 +270,8 @@ impl HeartbeatTask {
 
     /// Enables or disables UDP renewals. Call this before [`HeartbeatTask::start`].
     ///
-    /// By default, if the metasrv leader supports it, leases are also renewed by UDP ten times
-    /// a second. metasrv then detects a hung process sooner.
+    /// By default, if the metasrv leader asks for it, leases are also renewed by UDP, up to ten times a
+    /// second. metasrv then detects a hung process sooner.
     pub fn set_renewal_lane(&self, on: bool) {
         self.shared.udp_enabled.store(on, Ordering::Relaxed);
     }

@@ -12,6 +12,7 @@ use metasrv_core::guard::{Rule, holds};
 use metasrv_proto::admin::{LaneOffer, RenewedSet};
 use metasrv_proto::meta::RegionLease;
 use metasrv_proto::udp_renewal::{BYTES, Datagram, Key, Kind};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::heartbeat::shared::HeartbeatState;
@@ -30,7 +31,6 @@ const RETRY_INTERVALS: u32 = 50;
 pub(crate) struct UdpRenewer {
     shared: Arc<HeartbeatState>,
     key: Key,
-    interval: Duration,
     /// The most recently sent datagram.
     request: Datagram,
     /// Sequence number of the latest datagram that the leader answered.
@@ -41,17 +41,29 @@ impl UdpRenewer {
     pub(crate) fn new(shared: Arc<HeartbeatState>, offer: &LaneOffer, term: u64) -> UdpRenewer {
         let (cluster, node) = (shared.client.config().cluster_id, shared.client.member_id());
         let request = Datagram { cluster, node, term, session: offer.session, ..Datagram::default() };
-        let interval = Duration::from_millis(offer.interval_ms.max(10).into());
-        UdpRenewer { shared, key: offer.into(), interval, request, answered_sequence: 0 }
+        UdpRenewer { shared, key: offer.into(), request, answered_sequence: 0 }
     }
 
-    /// Sends UDP renewals to the metasrv leader until the future is dropped.
-    pub(crate) async fn run(mut self, leader: String) {
+    /// Sends UDP renewals at the interval that the leader sets, until the stream ends. An interval of 0 pauses
+    /// them.
+    pub(crate) async fn run(mut self, leader: String, mut interval_ms: watch::Receiver<u32>) {
+        loop {
+            let ms = *interval_ms.borrow_and_update();
+            tokio::select! {
+                biased;
+                changed = interval_ms.changed() => if changed.is_err() { return },
+                () = self.run_at(&leader, Duration::from_millis(ms.max(10).into())), if ms > 0 => {}
+            }
+        }
+    }
+
+    /// Sends UDP renewals at one interval until the future is dropped.
+    async fn run_at(&mut self, leader: &str, interval: Duration) {
         // Start after a random delay, because a new leader is busy with handshakes at first.
-        sleep(self.interval.mul_f64(rand::random_range(1.0..5.0))).await;
+        sleep(interval.mul_f64(rand::random_range(1.0..5.0))).await;
         for attempt in 0.. {
-            let ended = match self.shared.client.config().dialer.datagrams(&leader, attempt).await {
-                Ok(socket) => self.renew(socket).await,
+            let ended = match self.shared.client.config().dialer.datagrams(leader, attempt).await {
+                Ok(socket) => self.renew(socket, interval).await,
                 Err(error) => Err(error),
             };
             tracing::debug!(
@@ -59,17 +71,17 @@ impl UdpRenewer {
                 error = ?ended.err(),
                 "no response to UDP renewals; renewing leases on the heartbeat stream only"
             );
-            sleep(self.interval * RETRY_INTERVALS).await;
+            sleep(interval * RETRY_INTERVALS).await;
         }
     }
 
     /// Sends renewals on one socket until UDP counts as blocked. A socket error returns without a fallback
     /// heartbeat, so that the datanodes of a dead leader do not all send one at once.
-    async fn renew(&mut self, mut socket: Box<dyn Datagrams>) -> io::Result<()> {
+    async fn renew(&mut self, mut socket: Box<dyn Datagrams>, interval: Duration) -> io::Result<()> {
         let (mut missed, mut buffer, mut may_fall_back) = (0, [0; BYTES], Instant::now());
         self.request.kind = Kind::Probe;
         while missed < MISSES_BEFORE_BLOCKED {
-            let next = Instant::now() + self.interval;
+            let next = Instant::now() + interval;
             let SentRegionSet { duration_ms: sent_ms, version, digest } =
                 self.shared.keeper.record_udp_request();
             let sequence = self.request.sequence + 1;
@@ -94,7 +106,7 @@ impl UdpRenewer {
             {
                 // Fallback heartbeats are rate-limited, so that they do not add load to a leader that is too
                 // busy to answer datagrams.
-                may_fall_back = next + self.interval * RETRY_INTERVALS;
+                may_fall_back = next + interval * RETRY_INTERVALS;
                 self.shared.keeper.report_now();
             }
         }

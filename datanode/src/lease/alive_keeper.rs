@@ -43,6 +43,22 @@ mod watch;
 
 use self::given_up::GivenUpRegions;
 
+/// The kind of request for which a region report is built.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Occasion {
+    Handshake,
+    DigestHandshake,
+    Heartbeat,
+    /// A heartbeat that collects no statistics.
+    Brief,
+}
+
+impl Occasion {
+    fn is_handshake(self) -> bool {
+        matches!(self, Occasion::Handshake | Occasion::DigestHandshake)
+    }
+}
+
 /// Tracks the leases of a datanode's open regions, and issues the guards for writes and reads.
 ///
 /// Get the keeper from [`HeartbeatTask::keeper`](crate::HeartbeatTask::keeper). Call
@@ -255,7 +271,12 @@ impl RegionAliveKeeper {
     /// Returns the timestamp and region report for a handshake or scheduled heartbeat. The report lists
     /// either all regions, or their digest and the changes since the previous heartbeat.
     pub(crate) fn report(&self, handshake: bool, knows_sets: bool) -> (u64, ReportBody) {
-        self.build_report(handshake, knows_sets, false)
+        self.build_report(if handshake { Occasion::Handshake } else { Occasion::Heartbeat }, knows_sets)
+    }
+
+    /// Returns the timestamp and region report for a handshake that carries the digest instead of the list.
+    pub(crate) fn digest_handshake(&self) -> (u64, ReportBody) {
+        self.build_report(Occasion::DigestHandshake, true)
     }
 
     /// Returns the timestamp and region report for an unscheduled heartbeat. On a datanode with many regions,
@@ -264,10 +285,11 @@ impl RegionAliveKeeper {
         let is_brief = knows_sets
             && self.len() > BRIEF_REPORT_THRESHOLD
             && !self.full_list_requested.load(Ordering::Acquire);
-        self.build_report(false, knows_sets, is_brief)
+        self.build_report(if is_brief { Occasion::Brief } else { Occasion::Heartbeat }, knows_sets)
     }
 
-    fn build_report(&self, handshake: bool, knows_sets: bool, is_brief: bool) -> (u64, ReportBody) {
+    fn build_report(&self, occasion: Occasion, knows_sets: bool) -> (u64, ReportBody) {
+        let is_brief = occasion == Occasion::Brief;
         let stats = if is_brief { Vec::new() } else { self.server.stats() };
         let mut reports = self.reporter.lock().unwrap_or_else(PoisonError::into_inner);
         // Read the time before the regions, so that a region missing from the report is newer than this
@@ -276,7 +298,11 @@ impl RegionAliveKeeper {
         let wanted = !is_brief && self.full_list_requested.swap(false, Ordering::AcqRel);
         let mut open = self.regions.write().unwrap_or_else(PoisonError::into_inner);
         record_units(&open, &stats, duration_ms);
-        let (stats, mut set) = if handshake || wanted || !knows_sets {
+        let (stats, mut set) = if occasion == Occasion::DigestHandshake && !wanted && open.len() > 0 {
+            // If the leader asks for the list, it gets it at once.
+            self.listed_at_ms.store(0, Ordering::Release);
+            reports.digest_report(&mut open, stats, duration_ms)
+        } else if occasion.is_handshake() || wanted || !knows_sets {
             self.listed_at_ms.store(duration_ms, Ordering::Release);
             reports.full_report(&mut open, stats, duration_ms)
         } else if is_brief {
@@ -285,8 +311,9 @@ impl RegionAliveKeeper {
             reports.incremental_report(&mut open, stats, duration_ms)
         };
         let mut grants = self.common_grants();
-        if handshake {
+        if occasion.is_handshake() {
             grants.new_stream();
+            reports.set_stats_interval(0);
         }
         grants.record_request(SentRegionSet { duration_ms, version: open.version(), digest: open.digest() });
         set.until_refused = self.common_lease.is_until_refused();
@@ -301,6 +328,11 @@ impl RegionAliveKeeper {
         let sent = SentRegionSet { duration_ms, version: open.version(), digest: open.digest() };
         self.common_grants().record_request(sent);
         sent
+    }
+
+    /// Sets the minimum time between two heartbeats that list changed statistics, for the current stream.
+    pub(crate) fn set_stats_interval(&self, ms: u32) {
+        self.reporter.lock().unwrap_or_else(PoisonError::into_inner).set_stats_interval(ms);
     }
 
     /// Schedules a full region list, because the metasrv leader has lost track of the open regions.

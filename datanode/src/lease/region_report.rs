@@ -5,9 +5,12 @@
 //!
 //! - it was opened, closed or stopped, or its epoch was raised, since the last heartbeat;
 //! - its statistics differ from the last reported ones by more than a threshold. The largest differences go
-//!   first, because metasrv balances load by them;
+//!   first, because metasrv balances load by them. In a large fleet, the leader wants these only every few
+//!   heartbeats ([`LoadWindow`]);
 //! - it is among the few busiest keyspace regions whose load has changed by less than that threshold;
-//! - it is next in a rotation that lists every region once per full report interval.
+//! - it is next in a rotation that lists every region once per full report interval;
+//! - the stream began with a digest alone, and the leader needs the region's statistics: it has load, or it
+//!   has data in a keyspace. These regions are spread over ten heartbeats.
 //!
 //! Each heartbeat that collects statistics carries their totals over all regions, so no load goes unreported.
 //!
@@ -25,6 +28,7 @@ use metasrv_core::procedure::instruction::HeldAs;
 use metasrv_proto::admin::RegionSet;
 use metasrv_proto::meta;
 
+use crate::lease::load_window::LoadWindow;
 use crate::lease::open_regions::OpenRegions;
 use crate::lease::region_lease::RegionLeaseHandle;
 use crate::region_server::{RegionRole, RegionStat};
@@ -32,6 +36,9 @@ use crate::region_server::{RegionRole, RegionStat};
 /// Maximum number of regions that one heartbeat lists for changed statistics. The rest follow in later
 /// heartbeats.
 const MAX_CHANGED_REGIONS: usize = 50;
+
+/// Number of heartbeats after a handshake without a list, within which the leader gets the statistics.
+const CATCH_UP_HEARTBEATS: usize = 10;
 
 /// Number of keyspace regions, the busiest, that one heartbeat lists for a change below [`MIN_UNITS_CHANGE`].
 /// metasrv then sees a small load begin and end without waiting for the rotation.
@@ -64,6 +71,9 @@ pub(crate) struct RegionReporter {
     /// Regions that a brief heartbeat listed with old statistics. The next collection lists them again if it
     /// has statistics for them.
     outdated: BTreeSet<RegionId>,
+    /// Regions whose statistics the leader lacks since a handshake without a list, in one group per heartbeat.
+    unsent: Vec<Vec<RegionId>>,
+    window: LoadWindow,
     /// Total size of all regions at the last collection, in bytes.
     bytes: i64,
 }
@@ -125,8 +135,15 @@ impl RegionReporter {
             rotation_remainder: 0,
             rotated_at_ms: 0,
             outdated: BTreeSet::new(),
+            unsent: Vec::new(),
+            window: LoadWindow::default(),
             bytes: 0,
         }
+    }
+
+    /// Sets the minimum time between two reports of changed statistics. 0 sets no limit.
+    pub(crate) fn set_stats_interval(&mut self, ms: u32) {
+        self.window.set_length(ms.into());
     }
 
     /// Builds a brief report of the regions whose role or epoch changed, with their last known statistics.
@@ -171,17 +188,41 @@ impl RegionReporter {
             listed.push(to_wire_stat(*region, handle, stat));
         }
         self.outdated.clear();
+        self.unsent.clear();
         self.bytes = sums.bytes;
         (listed, summarize_set(open, sums, true, Vec::new()))
+    }
+
+    /// Builds a handshake that lists no region. Later heartbeats bring the statistics that the leader needs.
+    pub(crate) fn digest_report(
+        &mut self,
+        open: &mut OpenRegions,
+        stats: Vec<RegionStat>,
+        now_ms: u64,
+    ) -> ReportBody {
+        let (all, set) = self.full_report(open, stats, now_ms);
+        let is_in_keyspace = |region| open.get(region).is_some_and(|handle| handle.range().is_some());
+        let is_needed = |stat: &&meta::RegionStat| {
+            stat.rcus > 0
+                || stat.wcus > 0
+                || (stat.approximate_bytes > 0 && is_in_keyspace(RegionId(stat.region_id)))
+        };
+        let needed: Vec<RegionId> = all.iter().filter(is_needed).map(|it| RegionId(it.region_id)).collect();
+        let per_heartbeat = needed.len().div_ceil(CATCH_UP_HEARTBEATS).max(MAX_CHANGED_REGIONS);
+        self.unsent = needed.chunks(per_heartbeat).map(<[RegionId]>::to_vec).collect();
+        (Vec::new(), RegionSet { complete: false, ..set })
     }
 
     /// Builds an incremental report of the regions that changed or are next in the rotation.
     pub(crate) fn incremental_report(
         &mut self,
         open: &mut OpenRegions,
-        stats: Vec<RegionStat>,
+        mut stats: Vec<RegionStat>,
         now_ms: u64,
     ) -> ReportBody {
+        stats.retain(|stat| open.get(stat.region).is_some());
+        let sums = stats.iter().map(RegionUsage::from_stat).fold(RegionUsage::default(), RegionUsage::plus);
+        let lists_changes = self.window.add(&mut stats, now_ms.saturating_sub(self.rotated_at_ms));
         let unsaid = open.take_unreported();
         let closed: Vec<RegionId> =
             unsaid.iter().copied().filter(|region| open.get(*region).is_none()).collect();
@@ -189,26 +230,26 @@ impl RegionReporter {
             self.listed.remove(region);
         }
         let mut to_list: BTreeSet<RegionId> = unsaid;
-        let outdated = std::mem::take(&mut self.outdated);
+        let mut outdated = std::mem::take(&mut self.outdated);
+        outdated.extend(self.unsent.pop().unwrap_or_default());
         self.advance_rotation(open, now_ms, &mut to_list);
-        let mut sums = RegionUsage::default();
         let mut known: HashMap<RegionId, RegionStat> = HashMap::new();
         let mut changed: Vec<(Reverse<i64>, RegionStat)> = Vec::new();
         let mut small_changes: Vec<(i64, RegionStat)> = Vec::new();
         for stat in stats {
-            let Some(handle) = open.get(stat.region) else { continue };
             let figures = RegionUsage::from_stat(&stat);
-            sums = sums.plus(figures);
             let listed = self.listed.get(&stat.region).copied().unwrap_or_default();
             if to_list.contains(&stat.region) || outdated.contains(&stat.region) {
                 to_list.insert(stat.region);
                 self.listed.insert(stat.region, figures);
                 known.insert(stat.region, stat);
+            } else if !lists_changes {
+                continue;
             } else if let Some(difference) = figures.difference(listed) {
                 changed.push((Reverse(difference), stat));
             } else if let Some(load) = figures.changed_load(listed) {
                 let rank = small_changes.partition_point(|(busier, _)| *busier >= load);
-                if rank < MAX_SMALL_CHANGES && handle.range().is_some() {
+                if rank < MAX_SMALL_CHANGES && open.get(stat.region).is_some_and(|it| it.range().is_some()) {
                     small_changes.insert(rank, (load, stat));
                     small_changes.truncate(MAX_SMALL_CHANGES);
                 }

@@ -296,6 +296,12 @@ kinds! {
         "metadata store rejects failovers"
         "Fix the quoted error in etcd, or in the proxy before it (docs/deploy/etcd.md, Settings). The leader \
          retries automatically.";
+    /// etcd's history has taken a quarter of its free space without a compaction, or etcd refuses the leader's
+    /// compaction. When etcd is full, no region can fail over.
+    EtcdGrowing = "etcd_growing" Warning
+        "etcd grows without compaction"
+        "Restart etcd with --auto-compaction-retention=5m. If only metasrv uses this etcd, you can instead restart \
+         the replicas with --etcd-compaction on (docs/deploy/etcd.md, Settings).";
 }
 
 impl Kind {

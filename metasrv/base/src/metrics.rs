@@ -155,6 +155,8 @@ metrics! {
              nodes exceeds the setting full-rate-nodes.";
         heartbeat_refused: IntCounterVec ["reason": HEARTBEAT_REFUSAL] "metasrv_heartbeat_refused_total"
             "Heartbeat streams that this replica refused or closed with an error.";
+        region_lists: IntCounter [] "metasrv_region_lists_total"
+            "Full lists of regions that the leader received from datanodes that support checksums of the list.";
         region_lists_wanted: IntCounter [] "metasrv_region_lists_wanted_total"
             "Times that the leader asked a datanode for its full list of regions, because the list's \
              checksum in a heartbeat differed from the one that the leader expected.";
@@ -310,8 +312,9 @@ metrics! {
         etcd_size: IntGauge [] "metasrv_etcd_size_bytes"
             "Size of the largest database among the etcd members. 0 if no member reports its size.";
         etcd_quota: IntGauge [] "metasrv_etcd_quota_bytes"
-            "Space quota of the etcd member with the largest database. 0 with etcd older than 3.6, which \
-             does not report it.";
+            "Space quota of the etcd member with the largest database. 0 if the member does not show it.";
+        etcd_full_in: Gauge [] "metasrv_etcd_full_in_seconds"
+            "Estimated time until etcd reaches its quota, while it grows without compaction. Otherwise 0.";
         etcd_requests: IntCounterVec ["operation": ETCD_OPERATION, "outcome": ETCD_OUTCOME]
             "metasrv_etcd_requests_total"
             "Requests that this replica sent to etcd.";

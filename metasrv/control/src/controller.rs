@@ -145,9 +145,9 @@ impl Controller {
         cx.publish_balance_mode();
         monitors.fencing.tick(cx);
         let udp_due = monitors.udp_silence.tick(cx, now);
-        monitors.ports.tick(cx, now);
+        let ports_due = monitors.ports.tick(cx, now);
         monitors.quarantine.tick(cx, now);
-        monitors.fleet_health.tick(cx, now);
+        let count_due = monitors.fleet_health.tick(cx, now);
         monitors.reachability.tick(cx, now);
         monitors.impairment.tick(cx, now);
         monitors.capacity.tick(cx, now);
@@ -159,7 +159,7 @@ impl Controller {
         monitors.followers.tick(cx, now);
         schedulers.tick(cx, now);
         monitors.history.tick(cx, now);
-        procedures_due.min(udp_due)
+        ports_due.into_iter().chain(count_due).fold(procedures_due.min(udp_due), BootTime::min)
     }
 }
 

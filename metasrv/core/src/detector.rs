@@ -246,7 +246,9 @@ impl Heartbeats {
         if self.silence(listening, now) >= listening.lease {
             return Health::Lost { since: self.silent_since };
         }
-        let phi = self.phi(listening, now);
+        // A punctual node is below the threshold even if its stream has ended. Skip the logarithms.
+        let is_punctual = self.stream_silence(listening, now) <= self.interval;
+        let phi = if is_punctual { 0.0 } else { self.phi(listening, now) };
         let is_unanswered =
             self.udp_timer.is_some_and(|lane| lane.due(listening.elapsed(now)) == SilenceAction::Suspicion);
         let phi = if is_unanswered { phi.max(SUSPECT_PHI) } else { phi };

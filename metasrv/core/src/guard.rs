@@ -150,6 +150,10 @@ rules! {
     #[doc(hidden)]
     #[non_exhaustive]
     enum Safeguard;
+    /// Rules whose removal the model checker detects.
+    MODEL {
+        DigestMatchesRoutes = "a leader renews a region set that was never listed to it only if its digest equals that of the routes",
+    }
     /// Rules whose removal the simulator detects.
     SIMULATION {
         CrashesQuarantine = "a region is held back after two processes have died while they opened it",
@@ -184,7 +188,7 @@ impl Safeguard {
     #[inline(always)]
     pub fn is_enabled(self) -> bool {
         #[cfg(feature = "mutations")]
-        return !removed::is_named(self.name());
+        return !removed::is_safeguard_removed(self);
         #[cfg(not(feature = "mutations"))]
         true
     }
@@ -226,8 +230,8 @@ pub use removed::{carried, drift_percent, exercised, holds, remove, remove_safeg
 /// `METASRV_WITHOUT` environment variable.
 #[cfg(feature = "mutations")]
 mod removed {
+    use std::sync::LazyLock;
     use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-    use std::sync::{LazyLock, OnceLock};
 
     use super::{Rule, Safeguard};
 
@@ -239,7 +243,7 @@ mod removed {
 
     static NAMED: LazyLock<String> = LazyLock::new(|| std::env::var("METASRV_WITHOUT").unwrap_or_default());
     static REMOVED: AtomicU32 = AtomicU32::new(UNKNOWN);
-    static REMOVED_SAFEGUARD: OnceLock<Safeguard> = OnceLock::new();
+    static REMOVED_SAFEGUARD: AtomicU32 = AtomicU32::new(NONE);
     static DRIFT_PERCENT: AtomicU32 = AtomicU32::new(0);
     static EXERCISED: [AtomicBool; Rule::ALL.len()] = [const { AtomicBool::new(false) }; Rule::ALL.len()];
 
@@ -251,10 +255,10 @@ mod removed {
         }
     }
 
-    /// Disables one safeguard for the rest of the process. Only the first call has an effect.
+    /// Disables `safeguard`, and enables the one that an earlier call disabled.
     #[doc(hidden)]
-    pub fn remove_safeguard(safeguard: Safeguard) {
-        REMOVED_SAFEGUARD.get_or_init(|| safeguard);
+    pub fn remove_safeguard(safeguard: Option<Safeguard>) {
+        REMOVED_SAFEGUARD.store(safeguard.map_or(NONE, |it| it as u32), Ordering::SeqCst);
     }
 
     /// Returns the rules that rejected a condition or changed a value since the last call of [`remove`].
@@ -294,8 +298,12 @@ mod removed {
         if is_removed(rule) { without } else { value }
     }
 
-    pub(super) fn is_named(rule: &str) -> bool {
-        NAMED.split(',').chain(REMOVED_SAFEGUARD.get().map(|it| it.name())).any(|name| name == rule)
+    pub(super) fn is_safeguard_removed(safeguard: Safeguard) -> bool {
+        REMOVED_SAFEGUARD.load(Ordering::Relaxed) == safeguard as u32 || is_named(safeguard.name())
+    }
+
+    fn is_named(rule: &str) -> bool {
+        NAMED.split(',').any(|name| name == rule)
     }
 
     fn is_removed(rule: Rule) -> bool {

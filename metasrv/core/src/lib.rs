@@ -27,6 +27,8 @@ pub mod id;
 pub mod impairment;
 pub mod incarnation;
 pub mod keyspace;
+#[doc(hidden)]
+pub mod lane_pace;
 pub mod lease;
 pub mod node_regions;
 pub mod older_leases;

@@ -1,11 +1,11 @@
 //! Compares a node's routes with the regions its process holds, so that a heartbeat can renew all leases
 //! without listing the regions.
 //!
-//! A process lists its regions once per stream, and afterwards sends only changes. Each request carries the
-//! [`Digest`] of everything the process holds. The leader stores only the *difference* from the routes, which
-//! is empty in the steady state. The difference is updated when a route changes and when the process reports
-//! opening or closing a region. A lost or misapplied update causes a digest mismatch, and the leader then
-//! requests the full list.
+//! Each request carries the [`Digest`] of everything the process holds. A stream begins with the full list,
+//! or with the digest alone, and continues with changes. The leader stores only the *difference* from the
+//! routes, which is empty in the steady state. The difference is updated when a route changes and when the
+//! process reports opening or closing a region. A lost or misapplied update causes a digest mismatch, and the
+//! leader then requests the full list.
 //!
 //! | the process holds the region | classified as | effect of a heartbeat |
 //! | --- | --- | --- |
@@ -31,16 +31,16 @@
 //!    raised region is tracked individually, with the time of its own last grant. A node's lease therefore
 //!    never outlasts the leader's record of it, and a withheld region's lease expires while the others are
 //!    renewed.
-//! 4. *The set does not carry over to another leader or process.* A new leader renews nothing until it has
-//!    received a full list on its own stream, and nodes reject responses from a lower term earlier on.
-//!    Likewise, a process's reports never apply to its successor.
+//! 4. *The set does not carry over to another leader or process.* A new leader renews nothing until its own
+//!    stream has brought a full list, or a digest that equals the digest of its routes. Nodes reject
+//!    responses from a lower term. Likewise, a process's reports never apply to its successor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 
 use crate::digest::Digest;
 use crate::grant::{Decision, Reported, decide};
-use crate::guard::{Rule, carried, holds};
+use crate::guard::{Rule, Safeguard, carried, holds};
 use crate::id::{Epoch, Incarnation, RegionId};
 use crate::procedure::instruction::{HeldAs, OpenRegion};
 use crate::region_map::RegionMap;
@@ -237,6 +237,18 @@ impl<R: Route> NodeRegions<R> {
         self.verify(process, stated)
     }
 
+    /// Records that `process` holds exactly the routed regions, if `stated` is their digest. Otherwise changes
+    /// nothing. Call this for a handshake without a list, before [`NodeRegions::changed`].
+    #[doc(hidden)]
+    pub fn resume(&mut self, process: Incarnation, stated: Digest) {
+        let routed =
+            Digest::from_regions(self.routes.iter().map(|(region, route)| (*region, as_leader(route))));
+        if routed == stated || !Safeguard::DigestMatchesRoutes.is_enabled() {
+            let (missing, extra) = (BTreeSet::new(), BTreeMap::new());
+            self.diff = Some(HoldingsDiff { process, digest: stated, missing, extra });
+        }
+    }
+
     /// Applies the changes that `process` reports since its last request, and verifies the result against the
     /// digest `stated`. Returns `false` if the full list is needed.
     pub fn changed(
@@ -284,7 +296,8 @@ impl<R: Route> NodeRegions<R> {
     /// closed the region.
     fn record_holding(&mut self, region: RegionId, held: Option<OpenRegion>) {
         let before = self.holds(region);
-        let Some(known) = &mut self.diff else { return };
+        // Most regions are listed only for their statistics.
+        let Some(known) = self.diff.as_mut().filter(|_| before != held) else { return };
         if let Some(before) = before {
             known.digest.remove(region, before);
         }

@@ -6,7 +6,8 @@
 //!
 //! A batch keeps per-region statistics only for its last heartbeat, and totals for the earlier ones. Keeping
 //! all of them would multiply the leader's memory use, and write as many bytes to the store every second.
-//! Partial reports name only the few regions that changed, so they keep their regions.
+//! Partial reports name only the few regions that changed. They keep each region until a later heartbeat of
+//! the batch lists it again.
 
 use crate::id::{Epoch, RegionId};
 
@@ -25,8 +26,8 @@ pub struct NodeStat {
     pub regions: Vec<RegionStat>,
     /// Number of regions whose statistics were omitted.
     pub omitted: usize,
-    /// Whether `regions` lists only the few regions that changed. Such a list is kept even if the heartbeat
-    /// does not end a batch.
+    /// Whether `regions` lists only the few regions that changed. Their entries are kept even if the heartbeat
+    /// does not end a batch, unless a later heartbeat replaces them.
     pub is_partial: bool,
 }
 
@@ -174,6 +175,7 @@ impl EpochCache {
         if !flush && !stat.is_partial {
             stat.omit_regions();
         }
+        self.drop_replaced(&stat.regions);
         self.stats.reserve_exact((HEARTBEATS_PER_BATCH - 1).saturating_sub(self.stats.len()));
         self.stats.push(stat.into());
         self.drop_oldest();
@@ -199,6 +201,26 @@ impl EpochCache {
         batch.stats.iter_mut().for_each(NodeStat::omit_regions);
         self.stats.splice(..0, batch.stats.into_iter().map(CachedStat::from));
         self.drop_oldest();
+    }
+
+    /// Drops the cached entries of the regions in `latest`, because readers use only a region's latest entry.
+    fn drop_replaced(&mut self, latest: &[RegionStat]) {
+        if latest.is_empty() {
+            return;
+        }
+        let mut replaced: Vec<RegionId> = latest.iter().map(|stat| stat.region).collect();
+        replaced.sort_unstable();
+        for cached in &mut self.stats {
+            let CachedStat::Whole(stat) = cached else { continue };
+            let count = stat.region_count();
+            stat.regions.retain(|entry| replaced.binary_search(&entry.region).is_err());
+            stat.omitted = count.saturating_sub(stat.regions.len());
+            if stat.regions.is_empty() {
+                *cached = CachedStat::from(std::mem::take(&mut **stat));
+            } else if stat.regions.len() < stat.regions.capacity() / 2 {
+                stat.regions.shrink_to_fit();
+            }
+        }
     }
 
     fn drop_oldest(&mut self) {
@@ -317,6 +339,21 @@ mod tests {
             Some(3),
             "what has changed is kept"
         );
+    }
+
+    #[test]
+    fn a_batch_keeps_all_totals_and_the_latest_entry_of_each_region() {
+        let mut cache = EpochCache::inherited(5, 0);
+        for (rcus, ids) in [(1, [1, 2]), (2, [3, 2]), (3, [2, 1])] {
+            let regions =
+                ids.map(|id| RegionStat { region: RegionId(id), rcus, ..RegionStat::default() }).into();
+            cache.offer(5, NodeStat { regions, omitted: 8, rcus, is_partial: true, ..stat(0) });
+        }
+        let stats = cache.drain().unwrap().stats;
+        let entries = stats.iter().flat_map(|stat| &stat.regions).map(|it| (it.region.0, it.rcus));
+        assert_eq!(entries.collect::<Vec<_>>(), [(3, 2), (2, 3), (1, 3)]);
+        let totals = stats.iter().map(|stat| (stat.rcus, stat.region_count()));
+        assert_eq!(totals.collect::<Vec<_>>(), [(1, 10), (2, 10), (3, 10)]);
     }
 
     #[test]

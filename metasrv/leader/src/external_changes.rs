@@ -25,7 +25,7 @@ impl Leader {
             let Some(stored) = stored else {
                 let removed = self.nodes.get_mut(node).is_some_and(|mut entry| {
                     let was_there = entry.regions.contains_key(&id);
-                    entry.regions.remove(&id);
+                    self.nodes.remove_route(node, &mut entry, id);
                     was_there
                 });
                 if removed {
@@ -59,11 +59,11 @@ impl Leader {
             }
             let about = Arc::new(RouteAttributes::from_route(&route));
             let region = Region::new(epoch, stored.mod_revision, route.created_at_ms, about);
-            self.nodes.entry(home).or_default().regions.insert(id, region);
+            self.nodes.insert_route(&home, &mut self.nodes.entry(home).or_default(), id, region);
             if let Some((at, _)) = known
                 && let Some(mut entry) = self.nodes.get_mut(&at)
             {
-                entry.regions.remove(&id);
+                self.nodes.remove_route(&at, &mut entry, id);
             }
         }
     }

@@ -6,20 +6,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use metasrv_core::detector::{Heartbeats, SilenceClock};
+use metasrv_core::detector::Heartbeats;
 use metasrv_core::digest::Digest;
 use metasrv_core::failover::{ExitProof, Proof};
 use metasrv_core::grant::Reported;
-use metasrv_core::id::{ClusterId, Incarnation, NodeId, NodeKey, RegionId, Role, Term};
+use metasrv_core::id::{Incarnation, NodeKey, RegionId, Role};
 use metasrv_core::incarnation::{AdmissionStatus, Directory, Holds};
 use metasrv_core::node_regions::NodeRegions;
 use metasrv_core::procedure::instruction::{OpenRegion, Report};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{DirectoryLock, RegionSet};
 use metasrv_proto::meta::{NodeInfo, RegionStat};
-use metasrv_proto::udp_renewal::{Datagram, Kind};
+use metasrv_store::schema::event;
 use metasrv_store::schema::region::Region;
-use metasrv_store::schema::{event, record};
 use tokio::sync::oneshot;
 
 use super::duplicate_node::compare_directory;
@@ -27,6 +26,7 @@ use super::leader::Leader;
 use super::node::reported_state;
 use super::node_state::{Node, ProbeState};
 use super::registrar_request::RegistrarRequest;
+use super::storage_index::StorageIndex;
 
 /// The admission status of a process that identifies itself to the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -74,12 +74,13 @@ pub struct Handshake<'a> {
 
 impl Handshake<'_> {
     /// Copies the capabilities of the node's current process to the node's entry.
-    fn apply_to(&self, node: &mut Node) {
+    fn apply_to(&self, key: &NodeKey, node: &mut Node, storages: &StorageIndex) {
         node.fences = self.fences;
         node.past_lease.declare(self.writes_until_refused);
-        if node.storage_instance().is_empty() {
+        if node.storage_instance().is_empty() && !self.instance.is_empty() {
             // A leader of an older version recorded the process without a storage instance.
             node.set_storage_instance(self.instance);
+            storages.update(key, node);
         }
         node.supports_ranges = self.supports_ranges;
         node.checks_take_overs = self.checks_take_overs;
@@ -159,7 +160,7 @@ impl Leader {
             }
             match standing {
                 AdmissionStatus::Current => {
-                    handshake.apply_to(&mut entry);
+                    handshake.apply_to(node, &mut entry, &self.nodes.storages);
                     return ProcessStatus::Current;
                 }
                 AdmissionStatus::Stale(known) => return ProcessStatus::Stale(known),
@@ -199,7 +200,7 @@ impl Leader {
         match tokio::time::timeout(timeout, recorded).await {
             Ok(Ok(())) => {
                 if let Some(mut entry) = self.nodes.get_mut(node) {
-                    handshake.apply_to(&mut entry);
+                    handshake.apply_to(node, &mut entry, &self.nodes.storages);
                 }
                 ProcessStatus::Current
             }
@@ -254,17 +255,7 @@ impl Leader {
                 port => port,
             };
         }
-        let first = !std::mem::replace(&mut entry.seen_in_term, true);
-        if first && entry.lease_record_term > Term(0) {
-            entry.lease_due_at = now + stagger_offset(*node, self.leadership.timing.region_lease);
-        }
-        if changed || now >= entry.lease_due_at {
-            let value = record::encode(&entry.lease_record(self.leadership.term));
-            if self.writer.write_behind.offer(self.writer.keys.lease(node), value).is_ok() {
-                entry.lease_due_at = now + self.leadership.timing.region_lease;
-                entry.lease_record_term = self.leadership.term;
-            }
-        }
+        self.store_lease(node, &mut entry, changed, now);
     }
 
     /// Handles the end of a node's heartbeat stream.
@@ -343,14 +334,6 @@ impl Leader {
         stored.await.map_err(|_| ExitNotStored)?;
         Ok(Some(ended))
     }
-}
-
-/// Returns a per-node offset within `period`. Thousands of nodes reconnect to a new leader within a second,
-/// and the offset spreads the writes of their lease records.
-fn stagger_offset(node: NodeKey, period: Duration) -> Duration {
-    // Fibonacci hashing (Knuth, 6.4) maps consecutive node ids to offsets that are far apart.
-    let hash = node.id.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32;
-    period.mul_f64(f64::from(u32::try_from(hash).unwrap_or(u32::MAX)) / f64::from(u32::MAX))
 }
 
 /// Returns whether a newer process's directory lock proves that the recorded process has exited (rule
@@ -476,38 +459,17 @@ impl Leader {
         })
     }
 
-    /// Renews leases for a UDP renewal whose checksum has been verified. Returns the response, or `None` for
-    /// a duplicate datagram.
-    ///
-    /// Like every grant, this takes the node's lock. A caller that withholds a region therefore sees all
-    /// earlier grants.
-    pub fn grant_datagram(&self, request: &Datagram, listening: &SilenceClock) -> Option<Datagram> {
-        let declined = Datagram { kind: Kind::Answer, lease_ms: 0, ..*request };
-        let node = NodeKey::datanode(ClusterId(request.cluster), NodeId(request.node));
-        let Some(mut entry) = self.nodes.get_mut(&node) else { return Some(declined) };
-        let Some(lane) = entry.udp_session.as_mut().filter(|lane| lane.id == request.session) else {
-            return Some(declined);
-        };
-        let lane = lane.accepts(request.sequence).then_some(*lane)?;
-        let granted_at = self.grant_time(&entry, lane.process);
-        let now = granted_at.unwrap_or_else(|| self.clock.now());
-        if let Some(heartbeats) = &mut entry.heartbeats {
-            heartbeats.renewed((request.kind == Kind::Renewal).then_some(lane.interval), listening, now);
+    /// Handles a handshake that has a digest instead of the list of regions. Call this before
+    /// [`Leader::grant_set`], which asks for the list unless the digest matches the routes.
+    pub fn resume_set(&self, node: &NodeKey, process: Incarnation, set: &RegionSet) {
+        if let Some(mut entry) = self.nodes.get_mut(node) {
+            entry.regions.resume(process, Digest { sum: set.digest, count: set.count });
         }
-        let stated = Digest { sum: request.digest, count: request.count };
-        if granted_at.is_none() || !entry.regions.grant_steady(lane.process, stated, now) {
-            return Some(declined);
-        }
-        if stated.count > 0 {
-            entry.holder.granted(now);
-        }
-        let lease_ms = u64::try_from(self.leadership.timing.region_lease.as_millis()).unwrap_or(0);
-        Some(Datagram { revision: entry.regions.revision(), lease_ms, ..declined })
     }
 
     /// Returns the grant time if the process may be granted leases now. Leadership must be checked against
     /// the clock here, at the moment of the grant, and no earlier.
-    fn grant_time(&self, entry: &Node, process: Incarnation) -> Option<BootTime> {
+    pub(super) fn grant_time(&self, entry: &Node, process: Incarnation) -> Option<BootTime> {
         let now = self.clock.now();
         (self.leadership.leads(now) && !entry.recording && entry.holder.may_be_granted(process))
             .then_some(now)

@@ -78,7 +78,7 @@ impl Leader {
             let listed =
                 stats.iter().map(|it| (RegionId(it.region_id), [it.rcus, it.wcus].map(clamp_to_unsigned)));
             busiest.record(total, listed, interval, now);
-            busiest.retain(|region| regions.contains_key(region));
+            busiest.retain(regions.revision(), |region| regions.contains_key(region));
         }
         if !self.keyspaces.has_any() {
             return;
@@ -248,7 +248,7 @@ impl Leader {
                     });
                     to_fence.extend(merged.map(|source| (*node, source, *epoch)));
                 }
-                entry.regions.remove(region);
+                self.nodes.remove_route(node, &mut entry, *region);
                 entry.unwritten.remove(region);
             }
             self.metrics.regions.dec();
@@ -332,7 +332,9 @@ impl Leader {
         };
         // Queue deletions, which replace any lease or stats writes that are still pending.
         self.writer.queue_node_deletions(node);
-        self.nodes.remove_if(node, |_, entry| entry.regions.is_empty());
+        if self.nodes.remove_if(node, |_, entry| entry.regions.is_empty()).is_some() {
+            self.nodes.storages.remove(node);
+        }
         Ok(revision)
     }
 
@@ -406,6 +408,7 @@ impl Leader {
             return Err(error);
         }
         for (node, _) in &taken {
+            self.nodes.storages.remove(node);
             self.writer.queue_node_deletions(node);
             tracing::info!(term = %self.leadership.term, %node, "removed a datanode that has no regions and has been silent for a day");
         }

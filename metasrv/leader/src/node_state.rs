@@ -25,6 +25,7 @@ use super::loads::{BusiestRegions, NodeLoads, SharedHotKeyCache};
 use super::sparse::{Empty, Sparse};
 use super::storage_info::StorageInfo;
 use super::throughput::Throughput;
+use super::upkeep::StoredLease;
 use super::write_health::NodeHealth;
 
 /// The leader's state for one node: its address, its process, and the regions routed to it.
@@ -83,6 +84,8 @@ pub struct Node {
     pub directory_lock: Option<Box<DirectoryLock>>,
     /// Time at which the node's lease record is next queued for writing.
     pub lease_due_at: BootTime,
+    /// The content of the lease record that was last queued.
+    pub stored_lease: StoredLease,
     /// Term in which the node's lease record was last queued for writing, possibly by an earlier leader.
     pub lease_record_term: Term,
     /// Mod revision of the node's [`metasrv_proto::admin::NodeRecord`]. 0 if there is no record.

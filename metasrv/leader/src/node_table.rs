@@ -2,23 +2,34 @@
 
 use std::collections::BTreeSet;
 use std::ops::Deref;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use dashmap::DashMap;
 use metasrv_core::detector::{Health, Heartbeats, SilenceClock, Stall};
 use metasrv_core::id::{ClusterId, Epoch, Incarnation, NodeKey, RegionId, Role};
+use metasrv_core::lane_pace::Pace;
 use metasrv_core::placement::{Candidate, Group, Reach, SchedulingState};
 use metasrv_core::procedure::instruction::{NodeView, Presence};
 use metasrv_core::time::BootTime;
-use parking_lot::Mutex;
+use metasrv_store::mirror::region_index::RegionIndex;
+use metasrv_store::schema::region::Region;
+use parking_lot::{Mutex, RwLock};
 
 use super::node_state::{Node, ProbeState};
+use super::storage_index::StorageIndex;
 
 /// All nodes that the leader knows, connected or not. Dereferences to the underlying map.
 pub struct NodeTable {
     /// Entries are boxed, because up to half of a hash table's slots are empty.
     pub(super) nodes: DashMap<NodeKey, Box<Node>>,
+    /// The node of each region. Lock this after a node's entry, never before.
+    pub(super) region_index: RwLock<RegionIndex>,
+    pub(super) storages: StorageIndex,
+    /// The pace of UDP renewals.
+    pub(super) lane_pace: RwLock<Pace>,
+    /// Number of datanodes that are not lost, at the control loop's last count.
+    pub(super) live_datanodes: AtomicUsize,
     /// The clock that measures how long nodes have been silent. The control loop advances it.
     pub(super) silence_clock: Mutex<SilenceClock>,
     /// The heartbeat interval sent to nodes, in milliseconds.
@@ -40,6 +51,27 @@ impl Deref for NodeTable {
 }
 
 impl NodeTable {
+    /// Creates the table of a new term from the loaded nodes and the index of their regions.
+    pub(super) fn new(
+        nodes: DashMap<NodeKey, Box<Node>>,
+        region_index: RegionIndex,
+        silence_clock: SilenceClock,
+        heartbeat_interval: Duration,
+    ) -> NodeTable {
+        NodeTable {
+            nodes,
+            region_index: RwLock::new(region_index),
+            storages: StorageIndex::default(),
+            lane_pace: RwLock::default(),
+            live_datanodes: AtomicUsize::new(0),
+            silence_clock: Mutex::new(silence_clock),
+            interval_ms: AtomicU64::new(metasrv_base::clock::millis(heartbeat_interval)),
+            unserved: Mutex::default(),
+            health_review: AtomicBool::new(false),
+            is_balanced: AtomicBool::new(false),
+        }
+    }
+
     /// Returns the heartbeat interval sent to nodes. The interval grows once the fleet exceeds the configured
     /// size.
     pub fn heartbeat_interval(&self) -> Duration {
@@ -92,10 +124,32 @@ impl NodeTable {
 
     /// Returns the node that a region is routed to, and the route's epoch.
     pub fn route_of(&self, region: RegionId) -> Option<(NodeKey, Epoch)> {
-        self.nodes.iter().find_map(|entry| {
-            let found = entry.regions.get(&region)?;
-            Some((*entry.key(), found.epoch))
-        })
+        let indexed = || self.region_index.read().get(region);
+        let mut node = indexed()?;
+        loop {
+            if let Some(epoch) =
+                self.nodes.get(&node).and_then(|entry| Some(entry.regions.get(&region)?.epoch))
+            {
+                return Some((node, epoch));
+            }
+            // The region may have moved since the index was read.
+            node = indexed().filter(|moved_to| *moved_to != node)?;
+        }
+    }
+
+    /// Adds or replaces a route in `entry`, the locked entry of `node`.
+    pub(super) fn insert_route(&self, node: &NodeKey, entry: &mut Node, id: RegionId, route: Region) {
+        entry.regions.insert(id, route);
+        self.region_index.write().insert(id, *node);
+    }
+
+    /// Removes a route from `entry`, the locked entry of `node`. The region may be on its next node already.
+    pub(super) fn remove_route(&self, node: &NodeKey, entry: &mut Node, id: RegionId) {
+        entry.regions.remove(&id);
+        let mut index = self.region_index.write();
+        if index.get(id) == Some(*node) {
+            index.remove(id);
+        }
     }
 
     /// Stops or resumes lease grants for a region on this node. A region stays withheld if the node lacks its

@@ -157,7 +157,7 @@ impl Leader {
         drop(sequence);
         self.apply_range_change(node, *region, (next, revision), about);
         if let Some(mut entry) = self.nodes.get_mut(node) {
-            entry.regions.insert(child, created.with_epoch(next, revision));
+            self.nodes.insert_route(node, &mut entry, child, created.with_epoch(next, revision));
         }
         placement.into_iter().for_each(|change| self.apply_placement(change, revision));
         self.metrics.regions.inc();
@@ -208,7 +208,7 @@ impl Leader {
         };
         self.apply_range_change(node, left.region, (next, revision), about);
         if let Some(mut entry) = self.nodes.get_mut(node) {
-            entry.regions.remove(&right.region);
+            self.nodes.remove_route(node, &mut entry, right.region);
             entry.clear_failure(right.region);
         }
         self.metrics.regions.dec();

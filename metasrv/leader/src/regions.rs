@@ -177,7 +177,7 @@ impl Leader {
         let mut created = Vec::with_capacity(regions.len());
         for (node, id, region) in regions {
             let mut entry = self.nodes.entry(node).or_default();
-            entry.regions.insert(id, region.with_epoch(FIRST_EPOCH, revision));
+            self.nodes.insert_route(&node, &mut entry, id, region.with_epoch(FIRST_EPOCH, revision));
             entry.unwritten.insert(id);
             // The caller sends the open instruction now. Heartbeat responses repeat it if it is lost.
             entry.openings.announced(now);
@@ -536,7 +536,7 @@ impl Leader {
             entry.regions.release(&id);
             entry.without_data.remove(&id);
             entry.clear_failure(id);
-            entry.regions.insert(id, region);
+            self.nodes.insert_route(&to, &mut entry, id, region);
             if is_unwritten || data == DataOutcome::Lost {
                 entry.unwritten.insert(id);
             } else {
@@ -547,7 +547,7 @@ impl Leader {
         if from != to
             && let Some(mut entry) = self.nodes.get_mut(&from)
         {
-            entry.regions.remove(&id);
+            self.nodes.remove_route(&from, &mut entry, id);
             entry.without_data.remove(&id);
             entry.unwritten.remove(&id);
             entry.clear_failure(id);

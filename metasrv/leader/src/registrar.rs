@@ -327,6 +327,7 @@ impl Leader {
             if entry.storage != storage {
                 entry.storage = storage;
             }
+            self.nodes.storages.update(&node, &entry);
             entry.refresh_missing_data();
             let without_data = entry.without_data.len();
             drop(entry);
@@ -405,6 +406,7 @@ impl Leader {
         })?;
         if let Some(mut entry) = self.nodes.get_mut(node) {
             (entry.record_revision, entry.storage) = (revision, storage);
+            self.nodes.storages.update(node, &entry);
             entry.refresh_missing_data();
         }
         Ok(())

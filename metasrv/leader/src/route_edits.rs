@@ -89,13 +89,12 @@ impl Leader {
                 });
                 return;
             }
-            (Some(_), Some(route)) => entry.regions.insert(*region, route.with_epoch(route.epoch, revision)),
-            (None, Some(route)) => {
-                entry.regions.insert(*region, route.with_epoch(route.epoch, revision));
-                self.metrics.regions.inc();
+            (_, Some(route)) => {
+                self.nodes.insert_route(node, &mut entry, *region, route.with_epoch(route.epoch, revision));
+                self.metrics.regions.add(known.is_none().into());
             }
             (Some(_), None) => {
-                entry.regions.remove(region);
+                self.nodes.remove_route(node, &mut entry, *region);
                 entry.without_data.remove(region);
                 self.metrics.regions.dec();
             }

@@ -10,11 +10,12 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::time::Duration;
 
 use dashmap::DashMap;
+use futures_util::future::try_join_all;
 use metasrv_base::metrics::Metrics;
 use metasrv_base::peer::PeerConnector;
 use metasrv_core::detector::SilenceClock;
 use metasrv_core::failover::{ExitProof, Proof};
-use metasrv_core::id::{Fence, Incarnation, NodeId, NodeKey, Term};
+use metasrv_core::id::{Fence, Incarnation, NodeId, NodeKey, Role, Term};
 use metasrv_core::incarnation::Holder;
 use metasrv_core::lease::LeadershipLease;
 use metasrv_core::node_regions::NodeRegions;
@@ -28,6 +29,7 @@ use metasrv_proto::admin::{
 };
 use metasrv_store::installation::{InstallationTracker, MissingInstallation};
 use metasrv_store::mirror::Mirror;
+use metasrv_store::mirror::region_index::RegionIndex;
 use metasrv_store::mirror::state::MirroredState;
 use metasrv_store::schema::keys::Keys;
 use metasrv_store::schema::procedure_record::{StoredProcedure, decode_procedure};
@@ -248,7 +250,7 @@ impl PreparedTerm {
             lease,
             fenced,
             begun: TermStart { own, installation, balances_by_default, wait, follows_raise, predecessor, .. },
-            state: LoadedState { sequence, nodes, lease_revisions, pending_work: mut agenda },
+            state: LoadedState { sequence, nodes, region_index, lease_revisions, pending_work: mut agenda },
         } = self;
         (agenda.since, agenda.balances_by_default) = (candidate.clock.now(), balances_by_default);
         candidate.metrics.takeover_duration.observe(agenda.since.since(read_back).as_secs_f64());
@@ -272,7 +274,6 @@ impl PreparedTerm {
         let (control, requests_to_loop) = LoopHandle::new();
         let listening = SilenceClock::new(candidate.timing.region_lease, MAX_TICK_GAP, candidate.clock.now());
         let metrics = Arc::clone(&candidate.metrics);
-        let interval = u64::try_from(candidate.timing.heartbeat_interval.as_millis()).unwrap_or(u64::MAX);
         let leader = Arc::new(Leader {
             leadership: Leadership {
                 term,
@@ -286,14 +287,7 @@ impl PreparedTerm {
                 closing: AtomicBool::new(false),
                 ended: watch::channel(false).0,
             },
-            nodes: NodeTable {
-                nodes,
-                silence_clock: Mutex::new(listening),
-                interval_ms: AtomicU64::new(interval),
-                unserved: Mutex::default(),
-                health_review: AtomicBool::new(false),
-                is_balanced: AtomicBool::new(false),
-            },
+            nodes: NodeTable::new(nodes, region_index, listening, candidate.timing.heartbeat_interval),
             writer: TermWriter {
                 term,
                 keys: candidate.keys,
@@ -322,7 +316,7 @@ impl PreparedTerm {
         leader.finish_decommissions(&agenda.node_settings);
         leader.inherit_quarantine();
         leader.metrics.heartbeat_interval.set(leader.nodes().heartbeat_interval().as_secs_f64());
-        let regions: usize = leader.nodes.iter().map(|node| node.regions.len()).sum();
+        let regions = index_nodes(&leader);
         leader.metrics.regions.set(i64::try_from(regions).unwrap_or(i64::MAX));
         tracing::info!(
             %term, nodes = leader.nodes.len(), regions, settled_in = %wait,
@@ -346,6 +340,20 @@ impl PreparedTerm {
             balance_timing: candidate.balance_timing,
         }
     }
+}
+
+/// Fills the storage index, and sets the pace of UDP renewals before the first datanode connects. Returns the number
+/// of regions.
+fn index_nodes(leader: &Leader) -> usize {
+    let (mut datanodes, mut holders, mut regions) = (0, 0, 0);
+    for entry in leader.nodes.iter().filter(|entry| entry.key().role == Role::Datanode) {
+        leader.nodes.storages.update(entry.key(), &entry);
+        datanodes += 1;
+        holders += usize::from(!entry.regions.is_empty());
+        regions += entry.regions.len();
+    }
+    leader.set_fleet_size(datanodes, holders);
+    regions
 }
 
 /// Applies inherited procedures to the node table before the first grant of a term. Leases that an earlier
@@ -395,6 +403,8 @@ pub struct LoadedState {
     pub sequence: RegionIdCounter,
     /// All known nodes, with their regions.
     pub nodes: DashMap<NodeKey, Box<Node>>,
+    /// The node of each region.
+    pub region_index: RegionIndex,
     /// Mod revisions of the nodes' lease records.
     pub lease_revisions: Vec<(NodeKey, i64)>,
     /// Running procedures and operator settings.
@@ -478,26 +488,29 @@ pub async fn load(
 }
 
 async fn list_state(candidate: &Candidate) -> Result<MirroredState, TakeoverError> {
-    let Candidate { store, keys, .. } = candidate;
-    let (node_prefix, lease_prefix, region_prefix) = (keys.nodes(), keys.leases(), keys.regions());
-    let (order_prefix, procedure_prefix, keyspace_prefix) =
-        (keys.operator_settings(), keys.procedures(), keys.keyspaces());
-    let placement_prefix = keys.placements();
-    let (nodes, leases, regions, orders, procedures, keyspaces, placements, sequence) = tokio::try_join!(
-        store.list(&node_prefix),
-        store.list(&lease_prefix),
-        store.list(&region_prefix),
-        store.list(&order_prefix),
-        store.list(&procedure_prefix),
-        store.list(&keyspace_prefix),
-        store.list(&placement_prefix),
-        async { store.get(&keys.region_sequence()).await },
-    )?;
+    let Candidate { store, keys, mirror, .. } = candidate;
+    // The mirror would hold a second copy of all routes.
+    let _paused = mirror.as_ref().map(Mirror::pause);
+    let state = Mutex::new(MirroredState::default());
+    let prefixes = [
+        keys.nodes(),
+        keys.leases(),
+        keys.regions(),
+        keys.operator_settings(),
+        keys.procedures(),
+        keys.keyspaces(),
+        keys.placements(),
+    ];
+    let list = async |prefix: &String| {
+        store.list_pages(prefix, &mut |records| state.lock().extend(keys, &records)).await
+    };
     // The lists may have different revisions. That is safe, because this leader writes nothing in between.
-    let pages = [&nodes, &leases, &regions, &orders, &procedures, &keyspaces, &placements]
-        .into_iter()
-        .flat_map(|page| &page.records);
-    Ok(MirroredState::from_records(keys, nodes.revision, pages.chain(&sequence)))
+    let (_, sequence) = tokio::try_join!(try_join_all(prefixes.iter().map(list)), async {
+        store.get(&keys.region_sequence()).await
+    })?;
+    let mut state = state.into_inner();
+    state.extend(keys, &sequence);
+    Ok(state)
 }
 
 /// Builds the node table and the pending work of a new leader from the stored state.
@@ -585,7 +598,13 @@ pub fn build_state(keys: &Keys, state: MirroredState) -> Result<LoadedState, Tak
         placements,
         unreadable_records: left_out,
     };
-    Ok(LoadedState { sequence, nodes: known, lease_revisions, pending_work: agenda })
+    Ok(LoadedState {
+        sequence,
+        nodes: known,
+        region_index: state.region_index,
+        lease_revisions,
+        pending_work: agenda,
+    })
 }
 
 /// Builds the table of placements. A corrupt record counts as an empty list, which the planner overwrites or deletes.

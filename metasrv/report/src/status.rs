@@ -124,6 +124,9 @@ struct ClusterCounts {
     configured_interval_ms: Option<u64>,
     /// Number of datanodes that renew their leases over UDP. Null if the leader does not accept UDP renewals.
     nodes_on_lane: Option<u64>,
+    /// Time between two UDP renewals of a datanode, in milliseconds. 0 while they are paused, because the fleet is
+    /// too large. Null if the leader does not accept UDP renewals, or is too old to report this.
+    lane_interval_ms: Option<u64>,
     /// Number of followers (read-only copies of regions) that all regions together should have. Null without
     /// a leader.
     followers_wanted: Option<u64>,
@@ -146,6 +149,7 @@ impl From<&GetStatusResponse> for ClusterCounts {
             heartbeats: Some(leader.heartbeats),
             heartbeat_interval_ms: Some(leader.heartbeat_interval_ms).filter(|ms| *ms != 0),
             nodes_on_lane: leader.nodes_on_lane,
+            lane_interval_ms: leader.lane_interval_ms,
             followers_wanted: Some(leader.followers_wanted),
             followers_warm: Some(leader.followers_warm),
             configured_interval_ms: Some(leader.configured_interval_ms).filter(|ms| *ms != 0),

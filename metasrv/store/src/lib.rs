@@ -3,6 +3,7 @@
 //!
 //! This crate is internal to metasrv, and its API may change with any commit.
 
+mod dense_map;
 pub mod etcd;
 pub mod installation;
 pub mod mirror;

@@ -14,6 +14,7 @@ mod world;
 use stateright::Property;
 
 pub use step::Step;
+use world::Report;
 pub use world::{Broken, World};
 
 use crate::model::{Bounded, Specification};
@@ -40,7 +41,7 @@ impl Specification for Bounds {
     type Step = Step;
 
     fn initial_worlds(_: &Sets) -> Vec<World> {
-        vec![World::begin()]
+        [Report::List, Report::Digest].map(World::begin).into()
     }
 
     fn steps(model: &Sets, world: &World, steps: &mut Vec<Step>) {

@@ -5,7 +5,7 @@ use metasrv_core_proof::id::{Epoch, RegionId};
 use metasrv_core_proof::procedure::instruction::{Held, HeldAs};
 use metasrv_core_proof::timing::usable_lease;
 
-use super::world::{Answer, REGIONS, Request};
+use super::world::{Answer, REGIONS, Report, Request};
 use crate::clock::{NOW, Rate, Units, left, timing};
 use crate::slip::Slip;
 
@@ -28,8 +28,8 @@ pub struct Node {
     stopped: [u8; REGIONS],
     /// For each region, whether it has changed since the last heartbeat.
     unsaid: [bool; REGIONS],
-    /// Whether the next heartbeat lists all regions, instead of only the changed ones.
-    pub lists: bool,
+    /// The kind of the next heartbeat.
+    report: Report,
     /// The highest revision of the routes among the responses applied so far.
     latest: u8,
 }
@@ -49,7 +49,7 @@ pub struct Open {
 
 impl Node {
     /// Creates a datanode that has both regions open under epoch 1, has no lease, and has sent no heartbeat.
-    pub fn new() -> Node {
+    pub fn new(handshake: Report) -> Node {
         let open = Open { epoch: 1, since: 1, own: 0, apart: false };
         Node {
             version: 1,
@@ -57,7 +57,7 @@ impl Node {
             all: (0, 0),
             stopped: [0; REGIONS],
             unsaid: [false; REGIONS],
-            lists: true,
+            report: handshake,
             latest: 0,
         }
     }
@@ -99,14 +99,18 @@ impl Node {
     pub fn beat(&mut self) -> Request {
         let all: [Option<Held>; REGIONS] = std::array::from_fn(|region| self.held(region));
         let stated = (0..).zip(all).filter_map(|(region, held)| Some((RegionId(region), held?)));
-        let complete = std::mem::take(&mut self.lists);
+        let report = std::mem::replace(&mut self.report, Report::Changes);
         let unsaid = std::mem::take(&mut self.unsaid);
-        let says = |region: usize| complete || unsaid.get(region) == Some(&true);
+        let says = |region: usize| match report {
+            Report::List => true,
+            Report::Digest => false,
+            Report::Changes => unsaid.get(region) == Some(&true),
+        };
         Request {
             age: 0,
             version: self.version,
             digest: Digest::of(stated),
-            complete,
+            report,
             says: std::array::from_fn(|region| says(region).then(|| all.get(region).copied().flatten())),
         }
     }
@@ -144,7 +148,9 @@ impl Node {
     /// Applies a heartbeat response.
     pub fn receive(&mut self, answer: &Answer, slip: Option<Slip>) {
         let Answer { age, version, revision, except, lists } = *answer;
-        self.lists |= lists;
+        if lists {
+            self.report = Report::List;
+        }
         if lists || revision < self.latest {
             return;
         }

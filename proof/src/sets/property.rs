@@ -4,7 +4,7 @@
 use stateright::Property;
 
 use super::Sets;
-use super::world::{Broken, REGIONS, World};
+use super::world::{Broken, REGIONS, Report, World};
 use crate::clock::NOW;
 
 /// Returns all properties.
@@ -35,6 +35,9 @@ pub fn all() -> Vec<Property<Sets>> {
         }),
         Property::sometimes("a region is written under a raised epoch", |_, world: &World| {
             world.node.writes(1).is_some_and(|epoch| epoch > 1)
+        }),
+        Property::sometimes("a handshake has no list", |_, world: &World| {
+            world.request.is_some_and(|request| request.report == Report::Digest)
         }),
         Property::sometimes("the node is asked for a list", |_, world: &World| {
             world.answers.iter().flatten().any(|answer| answer.lists)

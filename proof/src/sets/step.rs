@@ -6,7 +6,7 @@ use metasrv_core_proof::id::Incarnation;
 use metasrv_core_proof::procedure::instruction::HeldAs;
 
 use super::Sets;
-use super::world::{Answer, Broken, Leader, Plain, REGIONS, Request, World, id};
+use super::world::{Answer, Broken, Leader, Plain, REGIONS, Report, Request, World, id};
 use crate::clock::NOW;
 
 /// The datanode's only process. A restart is not modelled, because a new process would list all its regions again.
@@ -82,7 +82,7 @@ pub fn take(model: &Sets, world: &mut World, step: Step) -> Option<()> {
         // The datanode sends the digest of its region set in a datagram, which replaces the one in flight.
         Step::SendsDatagram => {
             world.datagram =
-                Some(Request { complete: false, says: [None; REGIONS], ..world.node.clone().beat() })
+                Some(Request { report: Report::Changes, says: [None; REGIONS], ..world.node.clone().beat() })
         }
         // The leader receives the datagram, and responds only if it renews the leases.
         Step::DatagramIsHeard => {
@@ -190,7 +190,10 @@ fn hear(leader: &mut Leader, request: &Request) -> Option<Answer> {
         }
     }
     let says = says.map(|(region, held)| (id(region), held));
-    if request.complete {
+    if request.report == Report::Digest {
+        leader.holdings.resume(PROCESS, request.digest);
+    }
+    if request.report == Report::List {
         let all = says.filter_map(|(region, held)| Some((region, held?)));
         leader.holdings.listed(PROCESS, all, request.digest);
     } else {

@@ -90,6 +90,17 @@ impl Plain {
     }
 }
 
+/// The regions that a heartbeat lists beside its digest.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum Report {
+    /// All regions.
+    List,
+    /// No region. The heartbeat is a handshake with a leader that has not heard from the datanode.
+    Digest,
+    /// The regions that have changed since the previous heartbeat.
+    Changes,
+}
+
 /// A heartbeat.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Request {
@@ -99,8 +110,8 @@ pub struct Request {
     pub version: u8,
     /// The digest of that region set.
     pub digest: Digest,
-    /// Whether the heartbeat lists all regions, instead of only the changed ones.
-    pub complete: bool,
+    /// How the heartbeat describes the region set.
+    pub report: Report,
     /// The report on each region: `None` if it is not mentioned, and `Some(None)` if it is closed.
     pub says: [Option<Option<Held>>; REGIONS],
 }
@@ -121,8 +132,9 @@ pub struct Answer {
 }
 
 impl World {
-    /// Creates the initial state, in which both regions are routed to the datanode.
-    pub fn begin() -> World {
+    /// Creates the initial state, in which both regions are routed to the datanode. `handshake` is the kind of its
+    /// first heartbeat.
+    pub fn begin(handshake: Report) -> World {
         let mut holdings = NodeRegions::default();
         for region in 0..REGIONS {
             holdings.insert(id(region), Plain::new(1));
@@ -136,7 +148,14 @@ impl World {
             told: [0; REGIONS],
             stopped: [0; REGIONS],
         };
-        World { leader, node: Node::new(), request: None, datagram: None, answers: [None; 2], broken: None }
+        World {
+            leader,
+            node: Node::new(handshake),
+            request: None,
+            datagram: None,
+            answers: [None; 2],
+            broken: None,
+        }
     }
 
     /// Advances time by one tick.

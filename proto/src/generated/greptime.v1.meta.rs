@@ -168,7 +168,7 @@ pub struct HeartbeatRequest {
     )]
     pub capabilities: ::prost::alloc::vec::Vec<i32>,
     /// A digest of all regions on this node. Sent only by nodes that declare `CAPABILITY_REGION_SETS`. The set
-    /// in the handshake must be `complete`.
+    /// in the handshake must be `complete`, unless the node declares `CAPABILITY_DIGEST_HANDSHAKE`.
     #[prost(message, optional, tag = "105")]
     pub region_set: ::core::option::Option<super::super::super::metasrv::v1::RegionSet>,
     /// In a handshake with the replica that is expected to lead next: the term of the leader that this node has
@@ -365,6 +365,14 @@ pub struct HeartbeatResponse {
     /// continues this count when it becomes the leader.
     #[prost(uint64, tag = "110")]
     pub disrupted_ms: u64,
+    /// For a datanode with `CAPABILITY_LANE_PACE`: the interval between UDP renewals from now on, which replaces
+    /// that of the `LaneOffer`. 0 pauses the renewals. Absent if nothing changes.
+    #[prost(uint32, optional, tag = "111")]
+    pub lane_interval_ms: ::core::option::Option<u32>,
+    /// The minimum time between two heartbeats that list regions only because their statistics changed. A datanode
+    /// then lists the mean of that time. 0, as at the start of a stream, sets no limit. Absent if nothing changes.
+    #[prost(uint32, optional, tag = "112")]
+    pub stats_interval_ms: ::core::option::Option<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeartbeatConfig {

@@ -1608,6 +1608,11 @@ pub enum Capability {
     HotKeys = 7,
     /// The datanode supports the `UseCatalog` instruction.
     Catalog = 8,
+    /// The datanode obeys `HeartbeatResponse.lane_interval_ms`.
+    LanePace = 9,
+    /// The `RegionSet` of a handshake need not be `complete`. The leader renews the set if its digest matches the
+    /// routes, and otherwise responds with `list_regions`.
+    DigestHandshake = 10,
 }
 impl Capability {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1625,6 +1630,8 @@ impl Capability {
             Self::Followers => "CAPABILITY_FOLLOWERS",
             Self::HotKeys => "CAPABILITY_HOT_KEYS",
             Self::Catalog => "CAPABILITY_CATALOG",
+            Self::LanePace => "CAPABILITY_LANE_PACE",
+            Self::DigestHandshake => "CAPABILITY_DIGEST_HANDSHAKE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1639,6 +1646,8 @@ impl Capability {
             "CAPABILITY_FOLLOWERS" => Some(Self::Followers),
             "CAPABILITY_HOT_KEYS" => Some(Self::HotKeys),
             "CAPABILITY_CATALOG" => Some(Self::Catalog),
+            "CAPABILITY_LANE_PACE" => Some(Self::LanePace),
+            "CAPABILITY_DIGEST_HANDSHAKE" => Some(Self::DigestHandshake),
             _ => None,
         }
     }
@@ -3035,8 +3044,8 @@ pub struct NodeStat {
     pub approximate_bytes: i64,
     #[prost(message, repeated, tag = "6")]
     pub regions: ::prost::alloc::vec::Vec<StoredRegionStat>,
-    /// Number of regions missing from `regions`. Only the last heartbeat of a batch lists regions, and only up
-    /// to the record's size limit.
+    /// Number of regions missing from `regions`. A batch has only the latest entry of a region, and only up to
+    /// the record's size limit.
     #[prost(uint64, tag = "7")]
     pub regions_omitted: u64,
 }
@@ -3856,6 +3865,10 @@ pub struct GetStatusResponse {
     /// recovery, which may have left regions without their routes.
     #[prost(uint64, tag = "25")]
     pub complete_region_id: u64,
+    /// Interval between a datanode's UDP renewals. 0 while they are paused, because the fleet is too large. Absent
+    /// from a standby, from older versions, and if UDP renewal is off.
+    #[prost(uint64, optional, tag = "26")]
+    pub lane_interval_ms: ::core::option::Option<u64>,
 }
 /// The state of fencing mode, in which the storage instead of the lease stops a former writer.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -10,17 +10,24 @@ use crate::wait::eventually;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// One replica with default timing, and so many datanodes with ten regions each, all on the lane.
+/// The largest fleet that uses the lane without fencing mode.
+pub const SMALL_FLEET: u32 = 250;
+
+/// One replica with default timing, and so many datanodes with ten regions each, all on the lane. A fleet above [`SMALL_FLEET`]
+/// runs in fencing mode.
 pub async fn fleet(size: u32) -> (Cluster, Vec<LossyNode>) {
-    let cluster = Cluster::builder().replicas(1).start().await;
+    let fences = size > SMALL_FLEET;
+    let cluster =
+        Cluster::builder().argument("--initial-fencing", if fences { "on" } else { "off" }).start().await;
     let mut nodes = Vec::new();
     for id in 1..=size {
-        nodes.push(LossyNode::start(&cluster.addrs(), id.into()));
+        nodes.push(LossyNode::start(&cluster.addrs(), id.into(), fences));
         sleep(Duration::from_millis(2)).await;
     }
-    on_lane(&cluster, size).await;
+    cluster.connected(&Vec::from_iter(1..=size.into())).await;
     cluster.create_regions(size * 10, None).await;
     cluster.all_writable(nodes.len() * 10, LIMIT).await;
+    on_lane(&cluster, size).await;
     (cluster, nodes)
 }
 

@@ -1,4 +1,4 @@
-//! A datanode that holds a row of regions, as the SDK of this repository speaks for one: all regions once on each stream,
+//! A datanode that holds a row of regions, as the SDK of this repository speaks for one: all regions on its first stream,
 //! and from then on their digest, and those that have changed.
 //!
 //! It holds what the routes give it from the beginning, so that it is told to open nothing; each answer has to renew all of
@@ -37,6 +37,16 @@ const AGAIN: Duration = Duration::from_millis(100);
 /// So many times: a leader that has to store a thousand nodes first takes some seconds.
 const PATIENCE: usize = 300;
 
+/// Reads per heartbeat of a busy region, in every second heartbeat.
+pub const BUSY_READS: i64 = 24;
+
+/// Number of regions that the SDK lists in one heartbeat for their statistics.
+const STATS_PER_HEARTBEAT: u64 = 50;
+
+/// The capabilities that a node declares. The released SDKs have the first two.
+static CAPABILITIES: [Capability; 4] =
+    [Capability::RegionSets, Capability::RenewalLane, Capability::DigestHandshake, Capability::LanePace];
+
 /// What went wrong with a heartbeat.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Failure {
@@ -70,6 +80,15 @@ pub struct Datanode {
     sequence: u64,
     /// It has to list all of its regions.
     lists: bool,
+    /// Whether the last leader supports a handshake without the list.
+    may_omit_list: bool,
+    /// Number of regions whose statistics are still to be sent after such a handshake.
+    unsent: u64,
+    /// Whether the load changes as in [`Datanode::busy`].
+    is_busy: bool,
+    /// Number of heartbeats of which a busy node lists its regions in one, as the leader has set it.
+    stats_stride: u64,
+    capabilities: &'static [Capability],
     /// The constant part of a heartbeat on this stream.
     constant: Vec<u8>,
     /// Regions whose figures change from one heartbeat to the next; where that row of changes goes on.
@@ -88,6 +107,12 @@ pub struct Datanode {
     pub noted: u64,
     /// What it would send on the renewal lane, and its key.
     pub lane: Option<(Datagram, Key)>,
+    /// The interval between datagrams that the leader has set. Zero if the node is to send none.
+    pub lane_interval: Duration,
+    /// The interval between heartbeats that the leader has set.
+    pub interval: Duration,
+    /// Whether the leader has asked for a heartbeat since the last one.
+    pub is_heartbeat_wanted: bool,
 }
 
 impl Datanode {
@@ -106,6 +131,11 @@ impl Datanode {
             installation: 0,
             sequence: 0,
             lists: true,
+            may_omit_list: false,
+            unsent: 0,
+            is_busy: false,
+            stats_stride: 1,
+            capabilities: &CAPABILITIES,
             constant: Vec::new(),
             changing: Arc::clone(changing),
             request: Vec::new(),
@@ -115,12 +145,26 @@ impl Datanode {
             leased_by: 0,
             noted: 0,
             lane: None,
+            lane_interval: Duration::ZERO,
+            interval: Duration::from_secs(1),
+            is_heartbeat_wanted: false,
         }
     }
 
     /// Makes the node name a storage that all such nodes share, and report a passed check of it each second.
     pub fn on_shared_storage(self) -> Datanode {
         Datanode { has_storage: true, ..self }
+    }
+
+    /// Makes half of the regions get [`BUSY_READS`] in one heartbeat, and the other half in the next. The node lists all of them as
+    /// often as the leader allows, although the SDK would find no change in their mean.
+    pub fn busy(self) -> Datanode {
+        Datanode { is_busy: true, ..self }
+    }
+
+    /// Makes the node list its regions on each stream, and keep the lane's first interval, as released SDKs do.
+    pub fn released(self) -> Datanode {
+        Datanode { capabilities: &CAPABILITIES[..2], ..self }
     }
 
     /// Opens a stream on a connection, and sends the first heartbeat on it. Says whether it was leased by that: metasrv may have
@@ -131,7 +175,9 @@ impl Datanode {
     pub async fn begin(&mut self, connection: &mut GrpcStream) -> Result<bool, Failure> {
         connection.call(METHOD);
         self.sequence = 0;
-        self.lists = true;
+        (self.lane, self.lane_interval, self.stats_stride) = (None, Duration::ZERO, 1);
+        self.lists = !self.may_omit_list || self.regions.is_empty();
+        self.unsent = if self.lists { 0 } else { self.regions.end - self.regions.start };
         self.constant = self.constant_part(true).encode_to_vec();
         let leased = self.beat(connection).await;
         self.constant = self.constant_part(false).encode_to_vec();
@@ -144,7 +190,7 @@ impl Datanode {
     /// [`Failure`].
     pub async fn beat(&mut self, connection: &mut GrpcStream) -> Result<bool, Failure> {
         let ended = |error: std::io::Error| Failure::Ended(error.to_string());
-        self.sequence += 1;
+        (self.sequence, self.is_heartbeat_wanted) = (self.sequence + 1, false);
         let sent_at = now();
         self.write_request(sent_at);
         connection.send(&self.request).await.map_err(ended)?;
@@ -209,32 +255,54 @@ impl Datanode {
             incarnation_nonce: self.process.1,
             info: is_handshake.then_some(Box::new(info)),
             storage: (is_handshake && self.has_storage).then(|| {
-                RegionStorage { id: "bench".to_owned(), fences: true, ..RegionStorage::default() }.into()
+                let id = "bench".to_owned();
+                RegionStorage {
+                    id,
+                    fences: true,
+                    writes_until_refused: Some(true),
+                    ..RegionStorage::default()
+                }
+                .into()
             }),
-            capabilities: if is_handshake {
-                vec![Capability::RegionSets.into(), Capability::RenewalLane.into()]
-            } else {
-                Vec::new()
-            },
+            capabilities: self
+                .capabilities
+                .iter()
+                .filter(|_| is_handshake)
+                .map(|it| i32::from(*it))
+                .collect(),
             ..HeartbeatRequest::default()
         }
     }
 
     fn write_request(&mut self, sent_at: BootTime) {
         let count = self.regions.end - self.regions.start;
-        let changing = u64::from(self.changing.load(Ordering::Relaxed)).min(count);
+        let changing = match self.sequence {
+            1 => 0,
+            _ if self.is_busy && (self.sequence - 1).is_multiple_of(self.stats_stride) => STATS_PER_HEARTBEAT,
+            _ => u64::from(self.changing.load(Ordering::Relaxed)).max(self.unsent.min(STATS_PER_HEARTBEAT)),
+        };
+        let changing = changing.min(count);
+        self.unsent = self.unsent.saturating_sub(changing);
         let listed = if self.lists { self.regions.clone() } else { self.turn..self.turn + changing };
         let figure = i64::try_from(self.sequence % 1_000).unwrap_or(0) * 100;
         let region_stats = listed
-            .map(|region| RegionStat {
+            .map(|region| {
                 // The row goes round.
-                region_id: self.regions.start + (region - self.regions.start) % count,
-                rcus: figure,
-                wcus: figure,
-                approximate_bytes: 4 << 20,
-                engine: "mito".to_owned(),
-                epoch: EPOCH,
-                ..RegionStat::default()
+                let region_id = self.regions.start + (region - self.regions.start) % count;
+                let (rcus, wcus) = match self.is_busy {
+                    true => (BUSY_READS * i64::from((region_id + self.sequence).is_multiple_of(2)), 0),
+                    false => (figure, figure),
+                };
+                let (approximate_bytes, engine) = (4 << 20, "mito".to_owned());
+                RegionStat {
+                    region_id,
+                    rcus,
+                    wcus,
+                    approximate_bytes,
+                    engine,
+                    epoch: EPOCH,
+                    ..RegionStat::default()
+                }
             })
             .collect();
         self.turn += if self.lists { 0 } else { changing };
@@ -282,6 +350,13 @@ impl Datanode {
             return Err(Failure::Wrong(format!("an answer of term {} after {}", header.term, self.term)));
         }
         (self.term, self.installation) = (header.term, header.installation);
+        if response.sequence == 1 {
+            self.may_omit_list = response.capabilities.contains(&Capability::DigestHandshake.into());
+        }
+        self.is_heartbeat_wanted |= response.heartbeat_wanted;
+        if let Some(ms) = response.lane_interval_ms.or(response.lane.map(|offer| offer.interval_ms)) {
+            self.lane_interval = Duration::from_millis(ms.into());
+        }
         if let Some(offer) = &response.lane {
             let (node, term, Digest { sum: digest, count }) = (self.id, self.term, self.digest);
             self.lane = Some((
@@ -297,8 +372,13 @@ impl Datanode {
                 offer.into(),
             ));
         }
-        if let Some(standby) = response.heartbeat_config.and_then(|config| config.standby) {
-            self.standby = Some(standby.addr);
+        if let Some(config) = response.heartbeat_config {
+            self.interval = Duration::from_millis(config.heartbeat_interval_ms);
+            self.standby = config.standby.map(|standby| standby.addr).or(self.standby.take());
+        }
+        if let Some(ms) = response.stats_interval_ms {
+            self.stats_stride =
+                (Duration::from_millis(ms.into()).div_duration_f64(self.interval) as u64).max(1);
         }
         if response.mailbox_message.is_some() {
             return Err(Failure::Wrong(

@@ -45,3 +45,28 @@ pub async fn hold_failovers(replica: &Replica) {
         panic!("maintenance mode cannot be switched on: {status}");
     }
 }
+
+/// Waits until a replica holds the state in its mirror.
+pub async fn mirrors(replica: &Replica) {
+    eventually(LEADS, &format!("{} holds the state", replica.name), async || {
+        match replica.metric("metasrv_mirror_revision").await? {
+            0.0 => Err("it holds nothing".to_owned()),
+            _ => Ok(()),
+        }
+    })
+    .await;
+}
+
+/// Which replica leads, with all routes.
+pub async fn leader(replicas: &[Replica], all: u64) -> usize {
+    eventually(LEADS, "a replica leads with all routes", async || {
+        for (index, replica) in replicas.iter().enumerate() {
+            let leads = replica.status().await.is_ok_and(|status| status.role == "leader");
+            if leads && replica.metric("metasrv_regions").await.is_ok_and(|known| known as u64 == all) {
+                return Ok(index);
+            }
+        }
+        Err("none does".to_owned())
+    })
+    .await
+}

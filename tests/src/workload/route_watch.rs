@@ -223,8 +223,8 @@ async fn hear_commits(endpoints: Vec<String>, keys: Keys, ledger: Shared, heard:
     };
     loop {
         let began = async {
-            let page = source.list().await.ok()?;
-            source.watch(page.revision).await.ok()
+            let revision = source.list(&mut drop).await.ok()?;
+            source.watch(revision).await.ok()
         };
         let Some(mut events) = began.await else {
             source.rotate_endpoint();

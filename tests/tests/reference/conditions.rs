@@ -16,6 +16,7 @@ fn alert(kind: Kind) -> Option<&'static str> {
         Kind::RequestsFail => Some("MetasrvRequestsFail"),
         Kind::RegionQuarantined => Some("MetasrvRegionQuarantined"),
         Kind::EtcdMemberDown => Some("MetasrvEtcdMemberDown"),
+        Kind::EtcdGrowing => Some("MetasrvEtcdGrowing"),
         Kind::CertificateExpires => Some("MetasrvPeerCertificateExpires"),
         Kind::NoSuccessor => Some("MetasrvNoFailoverTarget"),
         _ => (kind.severity() == Severity::Bad).then_some("MetasrvConditionBad"),
@@ -47,6 +48,7 @@ fn background(kind: Kind) -> &'static str {
         | Kind::FailoverRejected
         | Kind::EtcdVersion
         | Kind::EtcdMemberDown
+        | Kind::EtcdGrowing
         | Kind::EtcdClusterMismatch => "[etcd](../deploy/etcd.md)",
         Kind::CertificateExpires => "[Security](../deploy/security.md)",
         Kind::NameLookupSlow => "[Production](../deploy/production.md)",

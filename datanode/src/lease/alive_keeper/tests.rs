@@ -231,6 +231,41 @@ async fn the_largest_changes_are_said_first() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_stats_interval_delays_changed_regions_but_not_the_totals() {
+    let bench = bench([(1, 1)]);
+    bench.keeper.report(true, true);
+    bench.keeper.set_stats_interval(4_000);
+    let mut reports = Vec::new();
+    for rcus in [800, 0, 800, 0] {
+        tokio::time::advance(Duration::from_secs(1)).await;
+        *bench.roles.1.lock().unwrap() =
+            vec![RegionStat { region: RegionId(1), rcus, ..RegionStat::default() }];
+        let (_, (listed, set)) = bench.keeper.report(false, true);
+        reports.push((set.rcus, listed.first().map(|stat| stat.rcus)));
+    }
+    assert_eq!(reports, [(800, None), (0, None), (800, None), (0, Some(400))]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn statistics_follow_a_handshake_without_a_list() {
+    let bench = bench((1..=2_000).map(|region| (region, 1)));
+    // The even regions have a load that is too small to count as a change. The others are large and idle.
+    let stat = |region: u64| RegionStat {
+        region: RegionId(region),
+        rcus: region.is_multiple_of(2).into(),
+        approximate_bytes: 1 << 30,
+        ..RegionStat::default()
+    };
+    *bench.roles.1.lock().unwrap() = (1..=2_000).map(stat).collect();
+    let (_, (listed, set)) = bench.keeper.digest_handshake();
+    assert_eq!((listed.len(), set.complete, set.count, set.rcus), (0, false, 2_000, 1_000));
+    let heartbeats: Vec<_> = (0..11).map(|_| bench.keeper.report(false, true).1.0).collect();
+    assert_eq!(heartbeats.iter().map(Vec::len).collect::<Vec<_>>(), [[100; 10].as_slice(), &[0]].concat());
+    let regions: BTreeSet<u64> = heartbeats.iter().flatten().map(|stat| stat.region_id).collect();
+    assert_eq!(regions, (2..=2_000).step_by(2).collect());
+}
+
+#[tokio::test(start_paused = true)]
 async fn ten_thousand_regions_need_one_task_and_one_timer() {
     const MANY: u64 = 10_000;
     let bench = bench((1..=MANY).map(|region| (region, 1)));

@@ -59,6 +59,7 @@ pub fn check(settings: &mut Settings, problems: Vec<Problem>, purpose: ConfigPur
     let otlp_endpoint = checker.otlp_endpoint();
     let renewal_lane = checker.text("renewal-lane").map_or(Ok(true), |text| value::auto_or_off(&text));
     let renewal_lane = renewal_lane.map_err(|rule| checker.add_error("renewal-lane", &rule)).unwrap_or(true);
+    let etcd_compaction = checker.switch("etcd-compaction");
     let initial_fencing = checker.switch("initial-fencing");
     let balance_delay = checker.duration("balance-delay");
     let follower_replace_after = checker.duration("follower-replace-after");
@@ -85,6 +86,7 @@ pub fn check(settings: &mut Settings, problems: Vec<Problem>, purpose: ConfigPur
             balance_delay,
             follower_replace_after,
             renewal_lane,
+            etcd_compaction,
             initial_fencing,
             console,
             tls: replicas_tls,

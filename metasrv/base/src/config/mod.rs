@@ -51,6 +51,8 @@ pub struct Config {
     pub follower_replace_after: Option<Duration>,
     /// Whether leases are also renewed by UDP.
     pub renewal_lane: bool,
+    /// Whether the leader compacts etcd.
+    pub etcd_compaction: bool,
     /// Whether a new installation starts with fencing mode on.
     pub initial_fencing: bool,
     /// Settings of the web console.

@@ -79,6 +79,13 @@ pub const SETTINGS: &[Setting] = &[
         "Time to live of the leader's lease in etcd: whole seconds, from 2s to 1h",
     ),
     setting(
+        "etcd-compaction",
+        "on|off",
+        Some("off"),
+        "Let the leader compact etcd. This discards the old revisions of all keys, so use it only if no other \
+         application needs them",
+    ),
+    setting(
         "heartbeat-interval",
         "DURATION",
         Some("1s"),

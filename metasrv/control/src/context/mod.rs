@@ -31,6 +31,10 @@ use take_overs::TakeOvers;
 /// Interval between ticks of an idle loop. Events wake the loop at once; only silence is found by polling.
 pub const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Minimum time between two walks over all nodes, for each node. A walk delays heartbeats, and should take a few per
+/// cent of the time at most.
+const WALK_GAP_PER_NODE: Duration = Duration::from_micros(10);
+
 /// Number of migrations whose durations are kept: enough for a median, and few enough to follow a change of
 /// load.
 const MAX_DURATIONS: usize = 32;
@@ -101,6 +105,13 @@ impl Context {
             followers: FollowerWork::default(),
             balance_timing,
         }
+    }
+
+    /// Returns the time that a monitor lets pass between two walks over all nodes, however often the loop wakes.
+    /// It is zero below 100 nodes, and at most [`TICK_INTERVAL`].
+    pub fn walk_gap(&self) -> Duration {
+        let nodes = u32::try_from(self.leader.nodes().len()).unwrap_or(u32::MAX);
+        WALK_GAP_PER_NODE.saturating_mul(nodes - nodes % 100).min(TICK_INTERVAL)
     }
 
     /// Copies the balancing mode to the node table, where placement reads it.

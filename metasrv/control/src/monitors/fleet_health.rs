@@ -7,8 +7,8 @@
 //! therefore still counts until it has been silent for a whole lease, as it would without that mode.
 //!
 //! A count walks all nodes, and the control loop ticks hundreds of times per second during a drain. So the
-//! count runs only ten times per second, which is as fast as silence can be detected. It also runs at once
-//! when a process is known to have ended, or a datanode's regions have moved away.
+//! count runs only ten times per second, which is as fast as silence can be detected. It also runs when a
+//! process is known to have ended or a datanode's regions have moved away, after [`Context::walk_gap`] at most.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -36,6 +36,8 @@ const MAX_UNDECIDED: Duration = Duration::from_secs(1);
 pub struct FleetMonitor {
     /// Time of the last count.
     counted_at: Option<BootTime>,
+    /// Whether a count was requested since the last one.
+    is_recount_wanted: bool,
     /// When the checks of [`CHECK_INTERVAL`] are due.
     check_at: BootTime,
     /// The lost datanodes that had regions, until they have been silent for a lease.
@@ -51,10 +53,14 @@ pub struct FleetMonitor {
 }
 
 impl FleetMonitor {
-    /// Counts the datanodes if that is due, runs the periodic checks, and reports changes of the brake.
-    pub fn tick(&mut self, cx: &mut Context, now: BootTime) {
-        let is_due = self.counted_at.is_none_or(|at| now.since(at) >= TICK_INTERVAL);
-        if cx.leader.control_loop().take_recount_request() || is_due {
+    /// Counts the datanodes if that is due, runs the periodic checks, and reports changes of the brake. Returns the
+    /// time of a requested count that has to wait.
+    pub fn tick(&mut self, cx: &mut Context, now: BootTime) -> Option<BootTime> {
+        self.is_recount_wanted |= cx.leader.control_loop().take_recount_request();
+        let gap = if self.is_recount_wanted { cx.walk_gap() } else { TICK_INTERVAL };
+        let due_at = self.counted_at.map_or(now, |at| at + gap);
+        if now >= due_at {
+            self.is_recount_wanted = false;
             self.count(cx, now);
         }
         if now >= self.check_at {
@@ -63,6 +69,7 @@ impl FleetMonitor {
             fencing::report_lease_bound(&cx.leader, now);
         }
         self.report_brake(cx, now);
+        self.is_recount_wanted.then_some(due_at)
     }
 
     fn count(&mut self, cx: &mut Context, now: BootTime) {
@@ -70,7 +77,7 @@ impl FleetMonitor {
         let mut counted = failover_brake::FleetHealth::default();
         let mut measured = NodeGauges::default();
         let mut gone = BTreeSet::new();
-        let mut not_lost = 0_usize;
+        let (mut not_lost, mut holders) = (0_usize, 0_usize);
         let (mut changed, mut died) = (Vec::new(), Vec::new());
         let (earlier_losses, mut doubted_holders) = (std::mem::take(&mut self.recent_losses), 0);
         cx.doubted_nodes.clear();
@@ -99,7 +106,10 @@ impl FleetMonitor {
                 Health::Lost { .. } if holds == Holds::Regions => measured.lost += 1,
                 Health::Lost { .. } => {}
             }
-            not_lost = not_lost.saturating_add(usize::from(!matches!(health, Health::Lost { .. })));
+            if !matches!(health, Health::Lost { .. }) {
+                not_lost += 1;
+                holders += usize::from(holds == Holds::Regions);
+            }
             let is_down = entry.is_dead() || matches!(health, Health::Lost { .. });
             measured.missing += usize::from(is_down && !cx.settings.is_cordoned(entry.key()));
             died.extend((is_down && entry.has_uncounted_death()).then_some(*entry.key()));
@@ -121,6 +131,7 @@ impl FleetMonitor {
         }
         cx.leader.set_node_gauges(measured);
         cx.leader.adjust_heartbeat_interval(not_lost);
+        cx.leader.set_fleet_size(not_lost, holders);
         cx.brake.observe(counted, now);
         let at_worst = failover_brake::FleetHealth { silent: counted.silent + doubted_holders, ..counted };
         let is_open =

@@ -63,6 +63,8 @@ const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\
 #[derive(Default)]
 pub struct PortProber {
     in_flight: usize,
+    /// The earliest time of the next search for due probes.
+    next_walk: BootTime,
     /// The time of each datanode's next probe, and whether the datanode was in doubt at the last one. A
     /// datanode that comes into doubt is probed at once. The time is [`BootTime::MAX`] while a probe is
     /// running.
@@ -101,32 +103,35 @@ enum ProbeOutcome {
 }
 
 impl PortProber {
-    /// Starts the probes that are due and could change the state of a port.
-    pub fn tick(&mut self, cx: &Context, now: BootTime) {
+    /// Starts the probes that are due and could change the state of a port. If the last search was too recent,
+    /// returns the time at which the caller must tick again.
+    pub fn tick(&mut self, cx: &Context, now: BootTime) -> Option<BootTime> {
         if !cx.leader.leadership().fencing().is_relied_on() {
-            return;
+            return None;
         }
+        if now < self.next_walk {
+            return Some(self.next_walk);
+        }
+        self.next_walk = now + cx.walk_gap();
         // Dropping past deadlines also removes the entries of deleted datanodes.
         self.next_probe.retain(|_, (at, _)| *at > now);
         self.refusals.retain_current(&cx.leader);
         let listening = cx.leader.nodes().silence_clock();
         let datanodes = cx.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode);
-        let due: Vec<(NodeKey, Option<Incarnation>, String, bool)> = datanodes
+        let mut due: Vec<(bool, NodeKey)> = datanodes
             .filter(|entry| {
                 is_probe_useful(entry, &listening, now) || self.refusals.needs_probe(entry.key(), entry)
             })
             .filter(|entry| self.is_due(entry, entry.key(), &listening, now))
-            .take(MAX_PROBES.saturating_sub(self.in_flight))
-            .map(|entry| {
-                (
-                    *entry.key(),
-                    entry.holder.current(),
-                    entry.addr.clone(),
-                    entry.seen_in_term && !has_stream(&entry),
-                )
-            })
+            .map(|entry| (!is_in_doubt(&entry, &listening, now), *entry.key()))
             .collect();
-        for (node, process, addr, has_left) in due {
+        // A datanode that may have failed goes before those whose port is merely unknown.
+        due.sort_by_key(|(is_routine, _)| *is_routine);
+        for (_, node) in due.into_iter().take(MAX_PROBES.saturating_sub(self.in_flight)) {
+            let Some(entry) = cx.leader.nodes().get(&node) else { continue };
+            let (process, addr) = (entry.holder.current(), entry.addr.clone());
+            let has_left = entry.seen_in_term && !has_stream(&entry);
+            drop(entry);
             self.in_flight = self.in_flight.saturating_add(1);
             self.next_probe.insert(node, (BootTime::MAX, false));
             let peers = cx.peers.clone();
@@ -145,6 +150,7 @@ impl PortProber {
                 ProbeResult { node, process, outcome }
             });
         }
+        None
     }
 }
 

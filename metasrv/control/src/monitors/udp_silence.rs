@@ -16,10 +16,6 @@ use crate::context::{Context, TICK_INTERVAL};
 /// Minimum interval between two walks over all nodes.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(15);
 
-/// Minimum interval between walks per node with UDP renewals, up to [`TICK_INTERVAL`] in total. A walk delays
-/// renewals, and should take a few per cent of the time at most.
-const CHECK_INTERVAL_PER_NODE: Duration = Duration::from_micros(10);
-
 /// Maximum number of heartbeat requests per [`TICK_INTERVAL`]. A request costs as much as ten datagrams, and
 /// many missing datagrams suggest that this leader is overloaded. Until a node gets its request, its stream
 /// determines its health.
@@ -41,6 +37,9 @@ impl UdpSilence {
         let Context { leader, mailbox, .. } = cx;
         if now < self.due {
             return self.due;
+        }
+        if leader.lane_interval().is_none() && leader.metrics().lane_nodes.get() == 0 {
+            return now + TICK_INTERVAL;
         }
         let (listened, metrics) = (leader.nodes().silence_clock().elapsed(now), leader.metrics());
         let (mut next, mut udp_nodes, mut silent, mut suspects) =
@@ -73,10 +72,7 @@ impl UdpSilence {
         }
         suspects.difference(&self.suspects).for_each(|_| metrics.lane_suspicions.inc());
         metrics.lane_nodes.set(udp_nodes);
-        let min_interval = CHECK_INTERVAL_PER_NODE
-            .saturating_mul(udp_nodes.try_into().unwrap_or(u32::MAX))
-            .clamp(MIN_CHECK_INTERVAL, TICK_INTERVAL);
-        *self = UdpSilence { due: now + next.max(min_interval), budget, suspects };
+        *self = UdpSilence { due: now + next.max(cx.walk_gap()).max(MIN_CHECK_INTERVAL), budget, suspects };
         self.due
     }
 }

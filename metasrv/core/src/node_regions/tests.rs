@@ -182,6 +182,24 @@ fn a_digest_that_does_not_fit_is_answered_by_asking_for_the_list() {
     assert!(!pair.holdings.listed(PROCESS, [], digest), "a list that is not what it says");
 }
 
+#[test]
+fn a_digest_alone_is_renewed_only_if_it_matches_the_routes() {
+    let resume = |change: fn(&mut NodeRegions<TestRoute>)| {
+        let mut holdings =
+            NodeRegions::from((1..4).map(|id| (RegionId(id), route(1))).collect::<RegionMap<_>>());
+        change(&mut holdings);
+        let stated = Digest::from_regions((1..4).map(|id| (RegionId(id), leads(1))));
+        holdings.resume(PROCESS, stated);
+        holdings.changed(PROCESS, [], stated);
+        holdings.grant_set(&BTreeSet::new(), at(1)).map(|decision| (decision.renewed, decision.except))
+    };
+    assert_eq!(resume(|_| {}), Some((3, ids([]))));
+    assert_eq!(resume(|routes| routes.withhold(RegionId(2))), Some((2, ids([2]))));
+    assert_eq!(resume(|routes| routes.remove(&RegionId(2))), None);
+    assert_eq!(resume(|routes| routes.insert(RegionId(2), route(2))), None);
+    assert_eq!(resume(|routes| routes.insert(RegionId(4), route(1))), None);
+}
+
 /// One step of a random script: a change to the routes or the held regions, or a heartbeat.
 #[derive(Clone, Copy, Debug)]
 enum Step {

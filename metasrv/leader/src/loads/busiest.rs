@@ -40,6 +40,8 @@ impl RequestRates {
 pub struct BusiestRegions {
     regions: Vec<BusyRegion>,
     recorded_at: BootTime,
+    /// Revision of the datanode's routes at which all regions here were routed to it. `None` after an addition.
+    checked_revision: Option<u64>,
 }
 
 struct BusyRegion {
@@ -54,7 +56,7 @@ struct BusyRegion {
 
 impl Empty for BusiestRegions {
     const EMPTY: &'static BusiestRegions =
-        &BusiestRegions { regions: Vec::new(), recorded_at: BootTime::ZERO };
+        &BusiestRegions { regions: Vec::new(), recorded_at: BootTime::ZERO, checked_revision: None };
 }
 
 impl BusyRegion {
@@ -119,14 +121,17 @@ impl BusiestRegions {
             }
         }
         self.regions.retain(|region| now.since(region.active_at) < IDLE_TIMEOUT);
+        self.checked_revision.take_if(|_| !added.is_empty());
         keep_busiest(&mut added);
         self.regions.append(&mut added);
         keep_busiest(&mut self.regions);
     }
 
-    /// Forgets the regions for which `is_held` returns `false`.
-    pub(crate) fn retain(&mut self, is_held: impl Fn(&RegionId) -> bool) {
-        self.regions.retain(|region| is_held(&region.id));
+    /// Forgets the regions for which `is_held` returns `false`. That depends only on the routes of `revision`.
+    pub(crate) fn retain(&mut self, revision: u64, is_held: impl Fn(&RegionId) -> bool) {
+        if self.checked_revision.replace(revision) != Some(revision) {
+            self.regions.retain(|region| is_held(&region.id));
+        }
     }
 }
 

@@ -47,13 +47,9 @@ pub(super) struct NewProcess<'a> {
     pub instance: &'a str,
 }
 
-/// Facts gathered from all recorded nodes that share a new process's storage id.
+/// Facts about the recorded nodes that have a new process's storage id on another instance.
 #[derive(Default)]
 struct CopyEvidence {
-    is_known_copy: bool,
-    is_known_original: bool,
-    /// The derived storage id under which the new process's own node is already recorded.
-    recorded_copy_id: Option<Arc<str>>,
     /// Time of the last heartbeat from a node with the original id on another instance, on the leader's
     /// silence clock.
     rival_heartbeat_at: Duration,
@@ -98,23 +94,26 @@ impl Leader {
         if storage.is_empty() || instance.is_empty() {
             return Some(storage.into());
         }
-        let evidence = self.collect_copy_evidence(newcomer, now);
-        if evidence.is_known_copy {
-            return Some(derived_id(storage, instance));
+        let as_copy = derived_id(storage, instance);
+        if self.nodes.storages.has_storage(&as_copy) {
+            return Some(as_copy);
         }
-        if evidence.is_known_original {
+        if self.nodes.storages.has_instance(storage, instance) {
             return Some(storage.into());
         }
-        if evidence.recorded_copy_id.is_some() {
-            return evidence.recorded_copy_id;
+        let is_copy =
+            |own: &Node| !own.storage_instance().is_empty() && original_id(&own.storage) == Some(storage);
+        if let Some(own) = self.nodes.get(&node).filter(|own| is_copy(own)) {
+            return Some(Arc::clone(&own.storage));
         }
+        let evidence = self.collect_copy_evidence(newcomer, now);
         let listened = self.nodes.silence_clock().elapsed(now);
         let mut entry = self.nodes.get_mut(&node)?;
         let arrival = &mut entry.instances.get_or_insert_default().arrival;
         arrival.take_if(|(earlier, _)| *earlier != process);
         let (_, arrived_at) = *arrival.get_or_insert((process, listened));
         if evidence.rival_heartbeat_at >= arrived_at.saturating_add(QUEUE_MARGIN) {
-            return Some(derived_id(storage, instance));
+            return Some(as_copy);
         }
         if evidence.has_rival {
             tracing::info!(%node, storage, instance, "another datanode reported this storage id on a different file system; checking whether \
@@ -125,28 +124,14 @@ impl Leader {
     }
 
     fn collect_copy_evidence(&self, newcomer: NewProcess<'_>, now: BootTime) -> CopyEvidence {
-        let (listening, as_copy) =
-            (self.nodes.silence_clock(), derived_id(newcomer.storage, newcomer.instance));
-        let mut evidence = CopyEvidence::default();
-        for other in self.nodes.iter().filter(|other| !other.storage_instance().is_empty()) {
-            let (is_own, is_here) =
-                (*other.key() == newcomer.node, other.storage_instance() == newcomer.instance);
-            if *other.storage == *newcomer.storage {
-                evidence.is_known_original |= is_here;
-                if is_own || is_here || other.changes_instance() {
-                    continue;
-                }
-                let is_lost = matches!(self.nodes.health(&other, &listening, now), Health::Lost { .. });
-                evidence.has_rival |= !is_lost && !other.is_dead();
-                if let Some(heartbeats) = other.heartbeats {
-                    let heard_at = listening.elapsed(now).saturating_sub(heartbeats.silence(&listening, now));
-                    evidence.rival_heartbeat_at = evidence.rival_heartbeat_at.max(heard_at);
-                }
-            } else if original_id(&other.storage) == Some(newcomer.storage) {
-                evidence.is_known_copy |= other.storage == as_copy;
-                if is_own {
-                    evidence.recorded_copy_id = Some(Arc::clone(&other.storage));
-                }
+        let (listening, mut evidence) = (self.nodes.silence_clock(), CopyEvidence::default());
+        for key in self.nodes.storages.nodes(newcomer.storage).iter().filter(|key| **key != newcomer.node) {
+            let Some(other) = self.nodes.get(key).filter(|other| !other.changes_instance()) else { continue };
+            let is_lost = matches!(self.nodes.health(&other, &listening, now), Health::Lost { .. });
+            evidence.has_rival |= !is_lost && !other.is_dead();
+            if let Some(heartbeats) = other.heartbeats {
+                let heard_at = listening.elapsed(now).saturating_sub(heartbeats.silence(&listening, now));
+                evidence.rival_heartbeat_at = evidence.rival_heartbeat_at.max(heard_at);
             }
         }
         evidence

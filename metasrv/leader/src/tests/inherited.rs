@@ -44,6 +44,26 @@ async fn inherited_leases_are_written_over_a_region_lease() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_large_fleet_rewrites_unchanged_leases_and_lists_statistics_less_often() {
+    let store = Arc::new(MemoryStore::default());
+    let (leader, _tasks) = lead(&store).await;
+    leader.set_fleet_size(250, 250);
+    assert_eq!(leader.stats_interval(), Duration::ZERO);
+    leader.set_fleet_size(3_000, 3_000);
+    assert_eq!(leader.stats_interval(), leader.nodes().heartbeat_interval() * 10);
+
+    assert_eq!(identify(&leader, 1, 7).await, ProcessStatus::Current);
+    let (mut last_revision, mut writes) = (0, Vec::new());
+    for addr in ["h:1", "h:1", "h:1", "h:1", "h:2", "h:2"] {
+        send_heartbeat(&leader, 1, addr);
+        tokio::time::sleep(leader.leadership().timing.region_lease).await;
+        let revision = store.get(&keys().lease(&node(1))).await.unwrap().unwrap().mod_revision;
+        writes.push(std::mem::replace(&mut last_revision, revision) != revision);
+    }
+    assert_eq!(writes, [true, false, false, true, true, false]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_leader_knows_its_predecessor_even_if_that_never_served() {
     let store = std::sync::Arc::default();
     let named = |name: &str| {

@@ -98,12 +98,12 @@ impl std::ops::Deref for WatchedSource {
 
 #[async_trait]
 impl ReflectorSource for WatchedSource {
-    async fn list(&self) -> Result<Page, StoreError> {
+    async fn list(&self, visit: metasrv_store::store::PageVisitor<'_>) -> Result<i64, StoreError> {
         self.lists.fetch_add(1, Ordering::SeqCst);
         if self.behavior() == WatchBehavior::Down as u8 {
             return Err(StoreError::Unavailable { operation: "list", why: "nobody answers".to_owned() });
         }
-        self.store().list("/m/v1/").await
+        self.store().list_pages("/m/v1/", visit).await
     }
 
     async fn watch(&self, after: i64) -> Result<Box<dyn Watch>, StoreError> {
@@ -138,7 +138,7 @@ impl Watch for PollingWatch {
             let manner = self.watched.behavior();
             let alive = round.is_multiple_of(200);
             if manner == WatchBehavior::Down as u8 {
-                WatchedSource(Arc::clone(&self.watched)).list().await?;
+                WatchedSource(Arc::clone(&self.watched)).list(&mut drop).await?;
             }
             if manner == WatchBehavior::Compacted as u8 {
                 return Err(WatchEnd::Compacted);

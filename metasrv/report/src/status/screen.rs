@@ -85,10 +85,13 @@ impl Overview {
             lines.push(("HEARTBEATS", format!("{heartbeats} in this term{interval}")));
         }
         if let Some(nodes) = counts.nodes_on_lane {
-            lines.push((
-                "RENEWAL LANE",
-                format!("used by {} to renew leases over UDP", count_of(nodes, "datanode")),
-            ));
+            let used = format!("used by {} to renew leases over UDP", count_of(nodes, "datanode"));
+            let lane = match counts.lane_interval_ms {
+                Some(0) => "paused, because it would shorten no failover in a fleet of this size".to_owned(),
+                Some(ms) => format!("{used}, every {ms} ms"),
+                None => used,
+            };
+            lines.push(("RENEWAL LANE", lane));
         }
         if let Some(installation) = counts.installation {
             lines.push(("INSTALLATION", installation.to_string()));

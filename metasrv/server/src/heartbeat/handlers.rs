@@ -312,8 +312,8 @@ pub(super) fn check_leadership(context: &Context, accumulator: &mut HeartbeatAcc
 
 /// Records each node's last activity and address, and persists them so that a new leader knows every node.
 ///
-/// The record is queued at once for a new, moved or restarted node, and otherwise once per region lease. The
-/// write-behind queue keeps only the latest value per node, so there is never one store write per heartbeat.
+/// The record is queued at once for a new, moved or restarted node, and otherwise at most once per region lease.
+/// The write-behind queue keeps only the latest value per node, so there is never one store write per heartbeat.
 pub struct KeepLeaseHandler;
 
 impl HeartbeatHandler for KeepLeaseHandler {

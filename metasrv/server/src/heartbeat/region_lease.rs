@@ -8,7 +8,7 @@ use metasrv_core::grant::Reported;
 use metasrv_core::id::{Epoch, RegionId, Role};
 use metasrv_leader::mailbox::{HeartbeatMailbox, OPEN_REGIONS};
 use metasrv_leader::{Leader, ListGrant, SetGrant, SetRenewal};
-use metasrv_proto::admin::RenewedSet;
+use metasrv_proto::admin::{Capability, RenewedSet};
 use metasrv_proto::meta::{GrantedRegion, HeartbeatRequest, RegionLease, RegionRole, mailbox_message};
 
 use super::handlers::{
@@ -80,6 +80,11 @@ impl HeartbeatHandler for RegionLeaseHandler {
             leader.record_served(&context.node, process, &request.served);
         }
         if let Some(set) = &request.region_set {
+            if set.complete {
+                context.metrics.region_lists.inc();
+            } else if request.capabilities.contains(&Capability::DigestHandshake.into()) {
+                leader.resume_set(&context.node, process, set);
+            }
             match leader.grant_set(&context.node, process, set, &request.region_stats, context.now) {
                 SetGrant::DigestMismatch => tracing::warn!(
                     node = %context.node, count = set.count, listed = request.region_stats.len(),

@@ -16,6 +16,7 @@ use prometheus::IntCounter;
 use tonic::Status;
 
 use super::stream_close::StreamEnd;
+use super::udp_renewal::LaneSession;
 
 /// A future that a stream polls alongside its requests. Created once per stream, because registering a waiter
 /// takes a lock.
@@ -37,6 +38,8 @@ pub struct StreamSession {
     pub last_request_at: BootTime,
     /// The heartbeat interval last sent to the node. Zero if none has been sent.
     pub sent_interval: Duration,
+    /// The interval between lists of changed statistics that was last sent to the node.
+    pub sent_stats_interval_ms: u32,
     /// The directory lock that the process reported in its handshake.
     pub lock: Option<Box<DirectoryLock>>,
     /// Id of the storage that holds the node's regions, from the handshake. Empty if not reported.
@@ -65,6 +68,8 @@ pub struct StreamSession {
     pub takes_followers: bool,
     /// Whether the node can report a region's hottest key.
     pub reports_hot_keys: bool,
+    /// The UDP renewal session, if the handshake response offered one.
+    pub lane: Option<LaneSession>,
     /// The stream's pusher id, and a receiver that fires when another stream replaces this one.
     pub pusher: Option<(PusherId, ReplacementReceiver)>,
     /// Resolves when the leader's term ends. Must not be polled after that.
@@ -92,6 +97,7 @@ impl StreamSession {
             standby: None,
             last_request_at: now,
             sent_interval: Duration::ZERO,
+            sent_stats_interval_ms: 0,
             lock: None,
             storage: Box::default(),
             instance: Box::default(),
@@ -106,6 +112,7 @@ impl StreamSession {
             lists_stored_regions: false,
             takes_followers: false,
             reports_hot_keys: false,
+            lane: None,
             pusher: None,
             answered,
         }
@@ -120,6 +127,13 @@ impl StreamSession {
         let way =
             Box::pin(self.leader.wait_for_predecessor(&self.node, process, addr, self.lock.as_deref())).await;
         way.map_err(|in_use| StreamEnd::Refused(Status::aborted(in_use.to_string())))
+    }
+
+    /// Returns the interval between lists of changed statistics, if the node must be told a new one.
+    pub fn refresh_stats_interval(&mut self) -> Option<u32> {
+        let ms = self.leader.stats_interval().as_millis().try_into().unwrap_or(u32::MAX);
+        let is_new = std::mem::replace(&mut self.sent_stats_interval_ms, ms) != ms;
+        (is_new && self.node.role == Role::Datanode).then_some(ms)
     }
 
     /// Returns the epoch of the node's newest known process.
@@ -200,9 +214,15 @@ impl StreamSession {
 
 /// Returns the capabilities in `named` that this server confirms in its handshake response.
 pub fn supported_capabilities(named: &[i32]) -> Vec<i32> {
-    [Capability::RegionSets, Capability::Followers, Capability::HotKeys]
-        .map(i32::from)
-        .into_iter()
-        .filter(|it| named.contains(it))
-        .collect()
+    [
+        Capability::RegionSets,
+        Capability::Followers,
+        Capability::HotKeys,
+        Capability::LanePace,
+        Capability::DigestHandshake,
+    ]
+    .map(i32::from)
+    .into_iter()
+    .filter(|it| named.contains(it))
+    .collect()
 }

@@ -330,10 +330,13 @@ impl NodeStream {
         let Some(session) = &self.session else { return Err(StreamEnd::Closed) };
         let context = self.context(session.node, session.identity.process, Some(&session.leader));
         let mut response = self.handle(request, &context)?;
+        let Some(session) = &mut self.session else { return Err(StreamEnd::Closed) };
         if first {
             response.capabilities = supported_capabilities(&request.capabilities);
             response.lane = super::udp_renewal::offer_session(&self.shared, session, request);
         }
+        response.lane_interval_ms = super::udp_renewal::refresh_pace(session);
+        response.stats_interval_ms = session.refresh_stats_interval();
         if self.refresh_config() {
             response.heartbeat_config = self.session.as_ref().map(|session| HeartbeatConfig {
                 heartbeat_interval_ms: millis(session.sent_interval),

@@ -5,10 +5,12 @@
 //! datagram with a wrong checksum is dropped without a reply, before any node is looked up.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use metasrv_core::id::Role;
 use metasrv_core::lane;
+use metasrv_leader::DatagramOutcome;
 use metasrv_proto::admin::{Capability, LaneOffer};
 use metasrv_proto::meta::HeartbeatRequest;
 use metasrv_proto::udp_renewal::{BYTES, Datagram, Key, Kind};
@@ -23,28 +25,61 @@ pub type Responder = Box<dyn Fn(&mut [u8], usize) -> usize + Send + Sync>;
 /// Serves one real or simulated UDP socket with the given responder. The future never completes.
 pub type RenewalSocket = Box<dyn FnOnce(Responder) -> BoxFuture<'static, ()> + Send>;
 
+/// The UDP renewal session of a heartbeat stream.
+pub struct LaneSession {
+    id: u64,
+    /// The offered interval, if the datanode cannot be told another one.
+    fixed_interval: Option<Duration>,
+    /// The interval at which the leader expects datagrams. `None` while the session is paused.
+    interval: Option<Duration>,
+}
+
 /// Starts a UDP renewal session if the handshake requests one, and returns the offer. Ends the session of the
 /// node's previous stream.
 pub(super) fn offer_session(
     shared: &ReplicaState,
-    session: &StreamSession,
+    session: &mut StreamSession,
     handshake: &HeartbeatRequest,
 ) -> Option<LaneOffer> {
-    let (node, nodes) = (session.node, session.leader.nodes());
+    let (node, leader) = (session.node, &session.leader);
     let process = session.identity.process.filter(|_| node.role == Role::Datanode)?;
-    let is_wanted = handshake.capabilities.contains(&Capability::RenewalLane.into());
-    let secret = shared.udp_secret.filter(|_| is_wanted);
-    let (id, interval) = (rand::random(), lane::interval(nodes.heartbeat_interval()));
-    nodes.get_mut(&node)?.udp_session = secret.map(|_| lane::Session { id, process, interval, sequence: 0 });
+    let declares = |capability: Capability| handshake.capabilities.contains(&capability.into());
+    let is_paced = declares(Capability::LanePace);
+    let interval = match is_paced {
+        true => Some(lane::interval(leader.nodes().heartbeat_interval())),
+        false => leader.fixed_lane_interval(),
+    };
+    let offer = shared.udp_secret.filter(|_| declares(Capability::RenewalLane)).zip(interval);
+    let id = rand::random();
+    leader.nodes().get_mut(&node)?.udp_session =
+        offer.map(|(_, interval)| lane::Session { id, process, interval, sequence: 0 });
+    let (secret, interval) = offer?;
     let named = Datagram {
         cluster: node.cluster.0,
         node: node.id.0,
-        term: session.leader.term().0,
+        term: leader.term().0,
         session: id,
         ..Datagram::default()
     };
-    let Key([key0, key1]) = secret?.for_session(&named);
-    Some(LaneOffer { session: id, key0, key1, interval_ms: interval.as_millis().try_into().ok()? })
+    let Key([key0, key1]) = secret.for_session(&named);
+    let fixed_interval = (!is_paced).then_some(interval);
+    session.lane = Some(LaneSession { id, fixed_interval, interval: Some(interval) });
+    Some(LaneOffer { session: id, key0, key1, interval_ms: interval_ms(interval) })
+}
+
+/// Adapts a stream's UDP renewal session to the leader's pace. Returns the interval that the response must carry.
+pub(super) fn refresh_pace(session: &mut StreamSession) -> Option<u32> {
+    let lane = session.lane.as_mut()?;
+    let wanted = session.leader.lane_interval_of(&session.node).map(|it| lane.fixed_interval.unwrap_or(it));
+    if std::mem::replace(&mut lane.interval, wanted) == wanted {
+        return None;
+    }
+    session.leader.pace_lane_session(&session.node, lane.id, wanted);
+    lane.fixed_interval.is_none().then(|| wanted.map_or(0, interval_ms))
+}
+
+fn interval_ms(interval: Duration) -> u32 {
+    interval.as_millis().try_into().unwrap_or(u32::MAX)
 }
 
 /// Returns the handler for this replica's renewal datagrams. The handler does not allocate.
@@ -76,11 +111,18 @@ pub fn responder(shared: Arc<ReplicaState>, secret: Key) -> Responder {
                 }
                 // Decline explicitly. Without a reply, all nodes of a former leader would fall back to their
                 // streams at once.
-                _ => Some(Datagram { kind: Kind::Answer, lease_ms: 0, ..request }),
+                _ => DatagramOutcome::Answer(Datagram { kind: Kind::Answer, lease_ms: 0, ..request }),
             };
-            let Some(answer) = answer else {
-                repeated += 1;
-                continue;
+            let answer = match answer {
+                DatagramOutcome::Answer(answer) => answer,
+                DatagramOutcome::Repeated => {
+                    repeated += 1;
+                    continue;
+                }
+                DatagramOutcome::Paused => {
+                    declined += 1;
+                    continue;
+                }
             };
             if answer.lease_ms > 0 {
                 renewed += 1

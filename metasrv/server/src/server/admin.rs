@@ -252,6 +252,8 @@ impl AdminService {
             status.configured_interval_ms = millis(leader.timing().heartbeat_interval);
             status.nodes_on_lane =
                 self.shared.udp_secret.map(|_| self.shared.metrics.lane_nodes.get().unsigned_abs());
+            status.lane_interval_ms =
+                self.shared.udp_secret.map(|_| leader.lane_interval().map_or(0, millis));
             [status.followers_wanted, status.followers_warm] = ["wanted", "warm"]
                 .map(|state| self.shared.metrics.followers.with_label_values(&[state]).get().unsigned_abs());
             status.nodes_connected = nodes::as_u64(self.shared.group.pushers().len());

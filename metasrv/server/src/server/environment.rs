@@ -33,8 +33,8 @@ pub struct Environment<I> {
     pub secure: TlsContext,
     /// The stream of connections accepted by the gRPC listener.
     pub incoming: I,
-    /// The UDP renewal sockets. Empty if UDP renewal is off.
-    pub udp_sockets: Vec<udp_renewal::RenewalSocket>,
+    /// The UDP renewal socket. `None` if UDP renewal is off.
+    pub udp_socket: Option<udp_renewal::RenewalSocket>,
     /// The HTTP listener, if the replica has one.
     pub http: Option<HttpPort>,
     /// The log control, settings and flags of the process.
@@ -55,7 +55,7 @@ impl<I> Environment<I> {
             dialer,
             secure,
             incoming,
-            udp_sockets: Vec::new(),
+            udp_socket: None,
             http: None,
             process,
             store_wrapper: lens,
@@ -93,10 +93,10 @@ pub async fn serve_with_wrapper(
     let grpc = listen("grpc-addr", config.grpc_addr).await?;
     let http = listen("http-addr", config.http_addr).await?;
     let http = Some(HttpPort { listener: http, tls: secure.http.take() });
-    let lanes = if config.renewal_lane { grpc.local_addr().and_then(udp::bind) } else { Ok(Vec::new()) };
-    let lanes = lanes.unwrap_or_else(|error| {
+    let udp_socket = config.renewal_lane.then(|| grpc.local_addr().and_then(udp::bind)).transpose();
+    let udp_socket = udp_socket.unwrap_or_else(|error| {
         tracing::warn!(addr = %config.grpc_addr, %error, "renewal lane disabled: cannot bind its UDP port; free the port, or set --renewal-lane off");
-        Vec::new()
+        None
     });
     let dialer = Dialer::default();
     let door = ListenerOptions {
@@ -112,7 +112,7 @@ pub async fn serve_with_wrapper(
         dialer,
         secure,
         incoming,
-        udp_sockets: lanes,
+        udp_socket,
         http,
         process,
         store_wrapper: lens,

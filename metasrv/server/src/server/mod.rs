@@ -103,7 +103,7 @@ where
         dialer,
         secure,
         incoming,
-        udp_sockets: lanes,
+        udp_socket,
         http,
         process,
         store_wrapper: lens,
@@ -133,13 +133,13 @@ where
         installations: Arc::clone(&parts.installations),
         advertised: Arc::clone(&parts.advertised),
         disruption: Arc::clone(&parts.disruption),
-        udp_secret: (!lanes.is_empty()).then_some(secret),
+        udp_secret: udp_socket.is_some().then_some(secret),
     });
     let health = Arc::new(ReplicaHealth::new(Arc::clone(&shared), shutdown.clone()));
     let (reporter, grpc_health) = tonic_health::server::health_reporter();
     let (close, closed) = watch::channel(false);
     let tasks = &mut parts.tasks;
-    for serve in lanes {
+    if let Some(serve) = udp_socket {
         tasks.spawn("renewal lane", serve(udp_renewal::responder(Arc::clone(&shared), secret)));
     }
     tasks.spawn("slow consumer monitor", Arc::clone(&shared.slow_consumers).watch(Arc::clone(&metrics)));

@@ -18,8 +18,8 @@ use metasrv_store::etcd::cluster::{self, Cluster};
 use metasrv_store::etcd::connection::Members;
 use metasrv_store::etcd::election::EtcdElection;
 use metasrv_store::etcd::login::Login;
+use metasrv_store::etcd::monitor;
 use metasrv_store::etcd::store::EtcdStore;
-use metasrv_store::etcd::version;
 use metasrv_store::etcd::watch::EtcdSource;
 use metasrv_store::installation::{InstallationMode, InstallationTracker};
 use metasrv_store::mirror::{self, Mirror};
@@ -212,8 +212,13 @@ impl ReplicaParts {
         let (peers, keys, tasks) = (self.peers.clone(), self.keys.clone(), &mut self.tasks);
 
         tasks.spawn("the etcd endpoint check", cluster::watch(members.clone()));
-        let versions = version::watch(members.clone(), Arc::clone(&clock), Arc::clone(&self.metrics));
-        tasks.spawn("the etcd version check", versions);
+        let (compacts, leading) = (self.config.etcd_compaction, leader.clone());
+        let should_compact = move || compacts && leading.borrow().is_some();
+        let (time, metrics) = (Arc::clone(&clock), Arc::clone(&self.metrics));
+        tasks.spawn(
+            "the etcd monitor",
+            monitor::watch(members.clone(), keys.clone(), time, metrics, should_compact),
+        );
         let (answering, answers) = watch::channel(None);
         let oneself = peers.for_loopback(&self.config.advertise_addr);
         let own_listener = local_address(self.config.grpc_addr).to_string();

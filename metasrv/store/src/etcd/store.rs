@@ -6,8 +6,8 @@ use etcd_client::{CompareOp, GetOptions, KeyValue, PutOptions, SortOrder, SortTa
 use super::connection::{CALL_TIMEOUT, EtcdConnection, Members, kv};
 use super::paging::RangeSplitter;
 use crate::store::{
-    Change, Compare, ListPosition, MAX_PREFIX_RECORDS, Outcome, Page, Record, Store, StoreError, Txn,
-    check_key,
+    Change, Compare, ListPosition, MAX_PREFIX_RECORDS, Outcome, Page, PageVisitor, Record, Store, StoreError,
+    Txn, check_key,
 };
 
 /// Maximum number of records in one page of a list. A page of routes is about 0.5 MB.
@@ -80,17 +80,14 @@ impl EtcdStore {
             })
     }
 
-    /// Returns all records in `first..end`, in key order, at one revision.
-    pub(super) async fn range(&self, first: &str, end: &[u8]) -> Result<Page, StoreError> {
-        let mut restarts = 0;
-        loop {
-            match self.read_pages(first, end, RangeSplitter::default(), usize::MAX, true).await {
-                Err(StoreError::Compacted { .. }) if restarts < MAX_LIST_RESTARTS => {
-                    restarts += 1;
-                }
-                result => return result,
-            }
-        }
+    /// Passes all records in `first..end` to `visit`, in key order. Returns the one revision that they are from.
+    pub(super) async fn range(
+        &self,
+        first: &str,
+        end: &[u8],
+        visit: PageVisitor<'_>,
+    ) -> Result<i64, StoreError> {
+        self.read_pages(first, end, RangeSplitter::default(), usize::MAX, true, visit).await
     }
 
     /// Returns up to `most` records of `from..end` in ascending order, limited to one page.
@@ -106,11 +103,13 @@ impl EtcdStore {
         if most == 0 || (end != [0] && from.as_bytes() >= end) {
             return Ok(Vec::new());
         }
-        Ok(self.read_pages(from, end, parts, most, false).await?.records)
+        let mut records = Vec::new();
+        self.read_pages(from, end, parts, most, false, &mut |page| records.extend(page)).await?;
+        Ok(records)
     }
 
-    /// Reads the first `most` records of `first..end` page by page. Unless `at_one_revision` is set, each
-    /// page is read at the latest revision.
+    /// Passes the first `most` records of `first..end` to `visit`, and returns the revision of the first page.
+    /// Unless `at_one_revision` is set, each page is read at the latest revision.
     async fn read_pages(
         &self,
         first: &str,
@@ -118,15 +117,15 @@ impl EtcdStore {
         mut parts: RangeSplitter,
         most: usize,
         at_one_revision: bool,
-    ) -> Result<Page, StoreError> {
-        let mut page = Page::default();
+        visit: PageVisitor<'_>,
+    ) -> Result<i64, StoreError> {
+        let (mut first_revision, mut left) = (0, most);
         let mut from = first.as_bytes().to_vec();
         let mut limit = MAX_PAGE_RECORDS;
         loop {
-            let left = most.saturating_sub(page.records.len());
             limit = limit.min(i64::try_from(left).unwrap_or(i64::MAX)).max(1);
             let stop = parts.end(&from, end);
-            let revision = if at_one_revision { page.revision } else { 0 };
+            let revision = if at_one_revision { first_revision } else { 0 };
             let (records, at, more) =
                 match self.read_page(&from, &stop, SortOrder::Ascend, revision, limit).await {
                     Ok(read) => read,
@@ -136,8 +135,8 @@ impl EtcdStore {
                     }
                     Err(error) => return Err(error),
                 };
-            if page.revision == 0 {
-                page.revision = at;
+            if first_revision == 0 {
+                first_revision = at;
             }
             let keys: Vec<&str> = records.iter().map(|record| record.key.as_str()).collect();
             parts.record_page(&keys, usize::try_from(limit).unwrap_or(usize::MAX), more);
@@ -146,9 +145,10 @@ impl EtcdStore {
                 Some(last) if more => format!("{}\0", last.key).into_bytes(),
                 _ => stop.clone(),
             };
-            page.records.extend(records);
-            if (!more && stop == end) || page.records.len() >= most {
-                return Ok(page);
+            left = left.saturating_sub(records.len());
+            visit(records);
+            if (!more && stop == end) || left == 0 {
+                return Ok(first_revision);
             }
             // Grow the page size again, so that one timeout does not slow down the rest of a long list.
             limit = limit.saturating_mul(2).min(MAX_PAGE_RECORDS);
@@ -171,9 +171,20 @@ impl Store for EtcdStore {
     }
 
     async fn list(&self, prefix: &str) -> Result<Page, StoreError> {
+        let mut restarts = 0;
+        loop {
+            let mut records = Vec::new();
+            match self.list_pages(prefix, &mut |page| records.extend(page)).await {
+                Err(StoreError::Compacted { .. }) if restarts < MAX_LIST_RESTARTS => restarts += 1,
+                result => return result.map(|revision| Page { records, revision }),
+            }
+        }
+    }
+
+    async fn list_pages(&self, prefix: &str, visit: PageVisitor<'_>) -> Result<i64, StoreError> {
         // etcd does not allow an empty key. The smallest key is a single zero byte.
         let first = if prefix.is_empty() { "\0" } else { prefix };
-        self.range(first, &prefix_end(prefix)).await
+        self.range(first, &prefix_end(prefix), visit).await
     }
 
     async fn list_part(

@@ -1,19 +1,10 @@
-//! Polls the status of etcd's members, to warn about releases with known bugs and to export the database
-//! size.
+//! Warns about etcd releases with known bugs.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
 
-use metasrv_base::conditions::{CONDITION_TTL, Kind};
-use metasrv_base::metrics::Metrics;
-use metasrv_core::time::Clock;
-
-use super::connection::{EtcdConnection, Members};
-
-/// Interval between polls of the etcd members' status. Short enough to raise a condition again before it
-/// expires.
-const POLL_INTERVAL: Duration = Duration::from_secs(CONDITION_TTL.as_secs() / 3);
+use etcd_client::StatusResponse;
+use metasrv_base::conditions::{Conditions, Kind};
+use metasrv_core::time::BootTime;
 
 /// For each etcd release line, the first version (major, minor, patch) in which a bug is fixed.
 type FixedVersions = [(u64, u64, u64); 3];
@@ -24,32 +15,19 @@ const STALE_READS: FixedVersions = [(3, 4, 42), (3, 5, 28), (3, 6, 9)];
 /// First etcd versions that no longer confirm the renewal of a lease that was revoked concurrently.
 const FALSE_RENEWALS: FixedVersions = [(3, 4, 38), (3, 5, 23), (3, 6, 5)];
 
-/// Periodically raises a condition for etcd members whose release has bugs that affect leader election, and
-/// updates the size gauges.
+/// Raises a condition for etcd members whose release has bugs that affect leader election.
 ///
 /// A member that does not report its version is assumed to be fine. With authentication enabled, some
 /// releases report it only to root.
-pub async fn watch(members: Members, clock: Arc<dyn Clock>, metrics: Arc<Metrics>) {
-    let Ok(connection) = EtcdConnection::new(&members) else { return std::future::pending().await };
-    loop {
-        let mut old: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        let statuses = connection.statuses().await;
-        if let Some((_, fullest)) = statuses.iter().max_by_key(|(_, status)| status.db_size()) {
-            metrics.etcd_size.set(fullest.db_size());
-            metrics.etcd_quota.set(fullest.db_size_quota());
-        }
-        for (endpoint, status) in statuses {
-            let version = status.version().to_owned();
-            if known_bugs(&version).is_some() {
-                old.entry(version).or_default().push(endpoint);
-            }
-        }
-        for (version, endpoints) in old {
-            let bugs = known_bugs(&version).unwrap_or_default();
-            let what = format!("the version at {} has known bugs: {bugs}", endpoints.join(", "));
-            metrics.found.raise(Kind::EtcdVersion, &format!("etcd {version}"), &what, clock.now());
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+pub(super) fn check(statuses: &[(String, StatusResponse)], found: &Conditions, now: BootTime) {
+    let mut endpoints: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (endpoint, status) in statuses {
+        endpoints.entry(status.version()).or_default().push(endpoint);
+    }
+    for (version, endpoints) in endpoints {
+        let Some(bugs) = known_bugs(version) else { continue };
+        let what = format!("the version at {} has known bugs: {bugs}", endpoints.join(", "));
+        found.raise(Kind::EtcdVersion, &format!("etcd {version}"), &what, now);
     }
 }
 

@@ -23,7 +23,7 @@ use super::error::classify;
 use super::store::{EtcdStore, to_record};
 use crate::schema::keys::Keys;
 use crate::store::reflector::{Event, ReflectorSource, Watch, WatchBatch, WatchEnd};
-use crate::store::{Page, StoreError};
+use crate::store::{PageVisitor, StoreError};
 
 /// Interval between progress requests on a watch. A third of the silence after which the watch is abandoned.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -81,8 +81,8 @@ impl EtcdSource {
 
 #[async_trait]
 impl ReflectorSource for EtcdSource {
-    async fn list(&self) -> Result<Page, StoreError> {
-        self.store.range(&self.from, self.end.as_bytes()).await
+    async fn list(&self, visit: PageVisitor<'_>) -> Result<i64, StoreError> {
+        self.store.range(&self.from, self.end.as_bytes(), visit).await
     }
 
     async fn watch(&self, after: i64) -> Result<Box<dyn Watch>, StoreError> {

@@ -8,6 +8,7 @@
 //! A leader has no mirror, since it makes the changes itself. The state is moved into the leader on takeover,
 //! and is listed again when the replica stops leading.
 
+pub mod region_index;
 pub mod state;
 
 use std::sync::Arc;
@@ -21,11 +22,11 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::schema::keys::Keys;
-use crate::store::Page;
+use crate::store::Record;
 use crate::store::reflector::{
-    Event, OutOfOrder, ReflectorSource, ReflectorTarget, RestartBackoff, RestartReason, list_and_watch,
+    Event, Load, OutOfOrder, ReflectorSource, ReflectorTarget, RestartBackoff, RestartReason, list_and_watch,
 };
-use state::{Difference, MirroredState};
+use state::{MirroredState, Reload};
 
 /// Maximum number of concurrent list requests served from the mirror. Each has one message of 1,000 regions
 /// in flight, about 300 KB.
@@ -45,6 +46,8 @@ struct MirrorInner {
     held: Mutex<Option<CachedState>>,
     /// Signals each change of the mirrored state.
     changed: watch::Sender<()>,
+    /// Whether a takeover is reading the store itself.
+    paused: watch::Sender<bool>,
     /// Limits the number of concurrent list requests.
     lists: Arc<Semaphore>,
 }
@@ -78,6 +81,7 @@ impl Mirror {
             metrics,
             held: Mutex::new(None),
             changed: watch::channel(()).0,
+            paused: watch::channel(false).0,
             lists: Arc::new(Semaphore::new(MAX_CONCURRENT_LISTS)),
         };
         Mirror { shared: Arc::new(shared) }
@@ -136,6 +140,12 @@ impl Mirror {
         taken
     }
 
+    /// Empties the mirror, and keeps it empty until the guard is dropped.
+    pub fn pause(&self) -> PausedMirror {
+        self.shared.paused.send_replace(true);
+        PausedMirror(self.clone())
+    }
+
     /// Waits until the mirror shows a term in this election key, and returns the fence. The previous leader
     /// writes that term in the transaction that ends its own.
     ///
@@ -187,19 +197,6 @@ impl Mirror {
             revision: u64::try_from(held.state.revision).unwrap_or(0),
             as_of_ms_ago: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
         }
-    }
-
-    /// Replaces the whole state with a list result. Nothing is kept, because a store that was restored from a
-    /// backup can have different values at the same revisions.
-    ///
-    /// Returns the changes that the watch had missed, or `None` if the mirror was empty.
-    fn install(&self, state: MirroredState, as_of: BootTime) -> Option<Difference> {
-        let before = self.lock().replace(CachedState { state, as_of, live: true });
-        let difference =
-            before.and_then(|before| self.lock().as_ref().map(|held| before.state.difference(&held.state)));
-        self.shared.changed.send_replace(());
-        self.report();
-        difference
     }
 
     /// Applies watch events. Returns `Ok(false)` if a new leader has taken the state.
@@ -254,6 +251,48 @@ impl Mirror {
     }
 }
 
+/// Keeps a [`Mirror`] empty while it exists.
+#[must_use]
+pub struct PausedMirror(Mirror);
+
+impl Drop for PausedMirror {
+    fn drop(&mut self) {
+        self.0.shared.paused.send_replace(false);
+    }
+}
+
+/// A list on its way into the mirror.
+struct MirrorLoad<'a> {
+    mirror: &'a Mirror,
+    reload: Reload,
+    /// Receives the routes while the mirror is empty. Only [`follow`] changes a mirror that is not live, so the
+    /// mirror is either empty for the whole list, or never.
+    first: MirroredState,
+}
+
+impl Load for MirrorLoad<'_> {
+    fn add(&mut self, records: &[Record]) {
+        let keys = &self.mirror.shared.keys;
+        if let Some(held) = self.mirror.lock().as_mut() {
+            return self.reload.add(&mut held.state, keys, records);
+        }
+        self.reload.add(&mut self.first, keys, records);
+    }
+
+    fn finish(self: Box<Self>, revision: i64, as_of: BootTime) {
+        let MirrorLoad { mirror, reload, first } = *self;
+        {
+            let mut held = mirror.lock();
+            let mut state = held.take().map_or(first, |held| held.state);
+            reload.finish(&mut state, revision);
+            *held = Some(CachedState { state, as_of, live: true });
+        }
+        mirror.shared.changed.send_replace(());
+        mirror.report();
+        tracing::debug!(revision, "loaded the mirror");
+    }
+}
+
 /// Time that the mirror waits for the new term to start after its state was taken. If the term does not
 /// start, the mirror is loaded again.
 const TERM_START_TIMEOUT: Duration = Duration::from_secs(2);
@@ -265,7 +304,7 @@ pub async fn follow<L: Send + Sync + 'static>(
     source: Arc<dyn ReflectorSource>,
     mut leader: watch::Receiver<Option<L>>,
 ) {
-    let mut pauses = RestartBackoff::new();
+    let (mut pauses, mut paused) = (RestartBackoff::new(), mirror.shared.paused.subscribe());
     loop {
         if leader.wait_for(Option::is_none).await.map(drop).is_err() {
             return;
@@ -277,7 +316,14 @@ pub async fn follow<L: Send + Sync + 'static>(
                 mirror.clear();
                 continue;
             }
-            end = list_and_watch(&mirror, source.as_ref()) => end,
+            () = wait_for_pause(&mut paused, true) => None,
+            end = list_and_watch(&mirror, source.as_ref()) => Some(end),
+        };
+        let Some(end) = end else {
+            mirror.clear();
+            wait_for_pause(&mut paused, false).await;
+            drop(tokio::time::timeout(TERM_START_TIMEOUT, wait_until_leader(&mut leader)).await);
+            continue;
         };
         mirror.suspend();
         mirror.shared.metrics.mirror_restarts.with_label_values(&[end.name()]).inc();
@@ -294,6 +340,11 @@ pub async fn follow<L: Send + Sync + 'static>(
             () = tokio::time::sleep(patience) => {}
         }
     }
+}
+
+async fn wait_for_pause(paused: &mut watch::Receiver<bool>, wanted: bool) {
+    // This cannot fail, because the caller's mirror owns the sender.
+    drop(paused.wait_for(|is_paused| *is_paused == wanted).await);
 }
 
 /// Completes when this replica becomes the leader.
@@ -313,11 +364,8 @@ impl ReflectorTarget for Mirror {
         self.shared.clock.now()
     }
 
-    fn install(&self, page: Page, as_of: BootTime) {
-        let state = MirroredState::from_records(&self.shared.keys, page.revision, &page.records);
-        let missed = Mirror::install(self, state, as_of).unwrap_or_default();
-        let (put, deleted) = (missed.put, missed.deleted);
-        tracing::debug!(revision = page.revision, put, deleted, "loaded the mirror");
+    fn load(&self) -> Box<dyn Load + '_> {
+        Box::new(MirrorLoad { mirror: self, reload: Reload::default(), first: MirroredState::default() })
     }
 
     fn apply(&self, events: &[Event]) -> Result<bool, OutOfOrder> {

@@ -27,7 +27,9 @@ use metasrv_proto::admin::{
     NodeLeaseRecord, NodeOrderRecord, NodeRecord, PlacementRecord, ProcedureRecord, RouteRecord,
 };
 use prost::Message;
+use roaring::RoaringTreemap;
 
+use super::region_index::RegionIndex;
 use crate::schema::keys::Keys;
 use crate::schema::record::{self, RecordError, Versioned};
 use crate::schema::region::{AttributeInterner, Region, RouteAttributes};
@@ -62,15 +64,6 @@ pub enum Unreadable {
     Record(RecordError),
 }
 
-/// The number of records in which two mirrored states differ.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct Difference {
-    /// Number of records that were added or rewritten.
-    pub put: usize,
-    /// Number of records that were deleted.
-    pub deleted: usize,
-}
-
 /// The decoded metadata that a new leader starts from, at one store revision.
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct MirroredState {
@@ -83,7 +76,7 @@ pub struct MirroredState {
     /// The routes of all regions, grouped by node.
     pub routes: HashMap<NodeKey, RegionMap<Region>>,
     /// Index from each region to its node.
-    region_index: RegionIndex,
+    pub region_index: RegionIndex,
     /// Interner for the attributes of the routes.
     interner: AttributeInterner,
     /// The counter that holds the last allocated region id.
@@ -116,10 +109,15 @@ impl MirroredState {
         records: impl IntoIterator<Item = &'a Record>,
     ) -> MirroredState {
         let mut state = MirroredState { revision, ..MirroredState::default() };
-        for record in records {
-            state.put(keys, record);
-        }
+        state.extend(keys, records);
         state
+    }
+
+    /// Adds listed records to the state. Ignores keys that a leader does not load.
+    pub fn extend<'a>(&mut self, keys: &Keys, records: impl IntoIterator<Item = &'a Record>) {
+        for record in records {
+            self.put(keys, record);
+        }
     }
 
     /// Applies watch events, which must be in revision order and contain only complete revisions.
@@ -142,15 +140,6 @@ impl MirroredState {
         }
         self.revision = last.unwrap_or(self.revision);
         Ok(())
-    }
-
-    /// Counts the records that were written or deleted between this state and `later`.
-    pub fn difference(&self, later: &MirroredState) -> Difference {
-        let (before, after) = (self.revisions(), later.revisions());
-        Difference {
-            put: after.iter().filter(|(key, revision)| before.get(*key) != Some(*revision)).count(),
-            deleted: before.keys().filter(|key| !after.contains_key(*key)).count(),
-        }
     }
 
     fn put(&mut self, keys: &Keys, record: &Record) {
@@ -255,7 +244,7 @@ impl MirroredState {
 
     /// Returns the node that a region is routed to.
     pub fn node_of(&self, region: RegionId) -> Option<NodeKey> {
-        self.region_index.regions.get(&region).and_then(|number| self.region_index.node(*number))
+        self.region_index.get(region)
     }
 
     /// Returns the number of regions that have a route.
@@ -271,6 +260,9 @@ impl MirroredState {
         let node = NodeKey::datanode(ClusterId(route.cluster_id), NodeId(route.node_id));
         let about = self.interner.intern(RouteAttributes::from_route(&route));
         let region = Region::new(Epoch(route.epoch), stored.mod_revision, route.created_at_ms, about);
+        if self.node_of(id).is_some_and(|before| before != node) {
+            self.remove_route(id);
+        }
         self.region_index.insert(id, node);
         self.routes.entry(node).or_default().insert(id, region);
         None
@@ -296,28 +288,57 @@ impl MirroredState {
             }
         }
     }
+}
 
-    /// Returns the mod revisions of the decoded records, except keyspaces and election keys.
-    fn revisions(&self) -> HashMap<KeyKind, i64> {
-        let processes = self.processes.iter().map(|(node, held)| (KeyKind::Process(*node), held.revision));
-        let leases = self.leases.iter().map(|(node, held)| (KeyKind::Lease(*node), held.revision));
-        let routes =
-            self.routes.values().flatten().map(|(id, region)| (KeyKind::Route(*id), region.revision));
-        let sequence = self.sequence.iter().map(|held| (KeyKind::Sequence, held.revision));
-        let orders =
-            self.node_settings.iter().map(|(node, held)| (KeyKind::NodeSettings(*node), held.revision));
-        let failover = self.failover_settings.iter().map(|held| (KeyKind::FailoverSettings, held.revision));
-        let procedures = self.procedures.iter().map(|(id, held)| (KeyKind::Procedure(*id), held.revision));
-        let fencing = self.fencing.iter().map(|held| (KeyKind::Fencing, held.revision));
-        let balance = self.balance_settings.iter().map(|held| (KeyKind::BalanceSettings, held.revision));
-        let wanted = orders.chain(failover).chain(balance).chain(fencing).chain(procedures);
-        let placements = self.placements.iter().map(|(id, held)| (KeyKind::Placement(*id), held.revision));
-        processes.chain(leases).chain(routes).chain(placements).chain(sequence).chain(wanted).collect()
+/// A list that replaces a [`MirroredState`], page by page.
+///
+/// Routes and placements make up most of the state, and are replaced in place. Until the list ends, the state
+/// therefore has routes of two revisions. The other records are collected here.
+#[derive(Default)]
+pub(super) struct Reload {
+    others: MirroredState,
+    /// The regions whose routes were listed.
+    routed: RoaringTreemap,
+    /// The regions whose placements were listed.
+    placed: RoaringTreemap,
+}
+
+impl Reload {
+    /// Decodes one page of the list.
+    pub fn add(&mut self, state: &mut MirroredState, keys: &Keys, records: &[Record]) {
+        for record in records {
+            let (listed, region, error) = match KeyKind::from_key(keys, &record.key) {
+                KeyKind::Route(region) => (&mut self.routed, region, state.insert_route(region, record)),
+                KeyKind::Placement(region) => {
+                    (&mut self.placed, region, decode_into_map(&mut state.placements, region, record))
+                }
+                _ => {
+                    self.others.put(keys, record);
+                    continue;
+                }
+            };
+            match error {
+                Some(error) => {
+                    drop(self.others.unreadable.insert(record.key.clone(), (record.mod_revision, error)))
+                }
+                None => drop(listed.insert(region.0)),
+            }
+        }
+    }
+
+    /// Makes `state` equal to the list, which was read at `revision`.
+    pub fn finish(self, state: &mut MirroredState, revision: i64) {
+        let regions = state.region_index.iter().map(|(region, _)| region);
+        let dropped: Vec<RegionId> = regions.filter(|region| !self.routed.contains(region.0)).collect();
+        dropped.into_iter().for_each(|region| state.remove_route(region));
+        state.placements.retain(|region, _| self.placed.contains(region.0));
+        let MirroredState { routes, region_index, interner, placements, .. } = std::mem::take(state);
+        *state = MirroredState { revision, routes, region_index, interner, placements, ..self.others };
     }
 }
 
 /// The kind of record that a key holds, with the id parsed from the key.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, Debug)]
 enum KeyKind {
     Process(NodeKey),
     Lease(NodeKey),
@@ -396,51 +417,6 @@ fn decode_into_slot<T: Message + Default>(
             None
         }
         Err(error) => Some(Unreadable::Record(error)),
-    }
-}
-
-/// Maps each region to its node, in 16 bytes per region. Nodes are stored as numbers, which are never freed.
-#[derive(Clone, Default, Debug)]
-pub(super) struct RegionIndex {
-    regions: RegionMap<u32>,
-    nodes: Vec<NodeKey>,
-    numbers: HashMap<NodeKey, u32>,
-}
-
-impl RegionIndex {
-    /// Assigns a region to a node.
-    pub fn insert(&mut self, region: RegionId, node: NodeKey) {
-        let next = u32::try_from(self.nodes.len()).unwrap_or(u32::MAX);
-        let number = *self.numbers.entry(node).or_insert(next);
-        if number == next {
-            self.nodes.push(node);
-        }
-        self.regions.insert(region, number);
-    }
-
-    /// Removes a region, and returns the node that it was assigned to.
-    pub fn remove(&mut self, region: RegionId) -> Option<NodeKey> {
-        self.regions.remove(&region).and_then(|number| self.node(number))
-    }
-
-    /// Returns the number of regions in the index.
-    pub fn len(&self) -> usize {
-        self.regions.len()
-    }
-
-    fn node(&self, number: u32) -> Option<NodeKey> {
-        self.nodes.get(usize::try_from(number).ok()?).copied()
-    }
-
-    fn iter(&self) -> impl Iterator<Item = (RegionId, Option<NodeKey>)> {
-        self.regions.iter().map(|(region, number)| (*region, self.node(*number)))
-    }
-}
-
-/// Compares the assignments of regions to nodes, ignoring how the nodes are numbered.
-impl PartialEq for RegionIndex {
-    fn eq(&self, other: &RegionIndex) -> bool {
-        self.iter().eq(other.iter())
     }
 }
 

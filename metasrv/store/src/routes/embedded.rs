@@ -14,7 +14,7 @@ use tokio::sync::broadcast::error::RecvError;
 
 use crate::store::embedded::{CommittedTxn, EmbeddedStore};
 use crate::store::reflector::{Event, ReflectorSource, Watch, WatchBatch, WatchEnd};
-use crate::store::{Page, StoreError};
+use crate::store::{PageVisitor, StoreError};
 
 /// Interval between the empty progress responses of an idle watch.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,9 +42,9 @@ impl EmbeddedSource {
 
 #[async_trait]
 impl ReflectorSource for EmbeddedSource {
-    async fn list(&self) -> Result<Page, StoreError> {
+    async fn list(&self, visit: PageVisitor<'_>) -> Result<i64, StoreError> {
         *self.listening() = Some(self.store.subscribe_commits());
-        self.store.range(self.range.0.clone(), self.range.1.clone()).await
+        self.store.range(self.range.0.clone(), self.range.1.clone(), visit).await
     }
 
     async fn watch(&self, after: i64) -> Result<Box<dyn Watch>, StoreError> {
@@ -103,6 +103,7 @@ mod tests {
 
     use super::*;
     use crate::schema::keys::Keys;
+    use crate::store::reflector::testing::list_whole;
     use crate::store::{Change, Store as _, Txn};
 
     fn source() -> (tempfile::TempDir, Arc<EmbeddedStore>, EmbeddedSource) {
@@ -126,7 +127,7 @@ mod tests {
         let (_directory, store, source) = source();
         put(&store, region(1)).await;
         put(&store, Keys::new("/m").region_sequence()).await;
-        let page = source.list().await.unwrap();
+        let page = list_whole(&source).await;
         assert_eq!((page.records.len(), page.revision), (1, 2), "nothing but the range");
         put(&store, region(2)).await;
         let mut watch = source.watch(page.revision).await.unwrap();
@@ -144,7 +145,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn commits_are_told_in_their_order_and_all_of_them() {
         let (_directory, store, source) = source();
-        let after = source.list().await.unwrap().revision;
+        let after = list_whole(&source).await.revision;
         let mut watch = source.watch(after).await.unwrap();
         let writers: Vec<_> = (1..=8)
             .map(|writer| {
@@ -169,13 +170,13 @@ mod tests {
     #[tokio::test]
     async fn whoever_lags_behind_lists_again_and_silence_is_a_sign_of_life() {
         let (_directory, store, source) = source();
-        let after = source.list().await.unwrap().revision;
+        let after = list_whole(&source).await.revision;
         let mut watch = source.watch(after).await.unwrap();
         assert_eq!(watch.next().await, Ok(WatchBatch { member_revision: 0, events: vec![] }));
         for id in 0..100 {
             put(&store, region(id)).await;
         }
         assert_eq!(watch.next().await, Err(WatchEnd::Compacted));
-        assert_eq!(source.list().await.unwrap().records.len(), 100);
+        assert_eq!(list_whole(&source).await.records.len(), 100);
     }
 }

@@ -1,8 +1,7 @@
 //! A compact map from region id to route, at 17 bytes per route.
 //!
-//! Region ids come from one sequence and are dense, so a presence bit replaces the eight-byte key. The fields
-//! of a route are usually small, and are packed into 128 bits. A route that does not fit is stored unpacked
-//! in a separate map.
+//! The fields of a route are usually small, and are packed into 128 bits. A route that does not fit is stored
+//! unpacked in a separate map.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +9,7 @@ use metasrv_core::id::RegionId;
 
 use super::addresses::NodeNumber;
 use super::labels::Label;
-
-/// Number of region ids per page, one for each bit of the page's presence mask.
-const IDS_PER_PAGE: u64 = u128::BITS as u64;
+use crate::dense_map::DenseMap;
 
 /// Bit widths of the epoch, revision, node and label in a packed route.
 const FIELD_BITS: [u32; 4] = [40, 44, 22, 22];
@@ -60,80 +57,44 @@ impl Entry {
     }
 }
 
-#[derive(Default)]
-struct Page {
-    present: u128,
-    /// One packed route for each set bit of `present`, in id order.
-    packed: Vec<u128>,
-}
-
-impl Page {
-    /// Returns the index of a region's route in `packed`, or the insertion index as `Err`.
-    fn find(&self, id: u64) -> Result<usize, usize> {
-        let before = (self.present & (bit(id) - 1)).count_ones() as usize;
-        if self.present & bit(id) == 0 { Err(before) } else { Ok(before) }
-    }
-}
-
-fn bit(id: u64) -> u128 {
-    1 << (id % IDS_PER_PAGE)
-}
-
 /// A map from region id to route that takes about 17 bytes per route.
 #[derive(Default)]
 pub(super) struct PackedRoutes {
-    pages: BTreeMap<u64, Page>,
-    /// Routes that are too large to pack. Their slots in the pages hold zero.
+    packed: DenseMap<u128>,
+    /// Routes that are too large to pack. Their entries in `packed` hold zero.
     unpacked: BTreeMap<u64, Entry>,
 }
 
 impl PackedRoutes {
     pub fn count(&self) -> usize {
-        self.pages.values().map(|page| page.packed.len()).sum()
+        self.packed.len()
     }
 
     pub fn get(&self, RegionId(id): RegionId) -> Option<Entry> {
-        self.read(self.pages.get(&(id / IDS_PER_PAGE))?, id)
+        Some(self.read(id, self.packed.get(id)?))
     }
 
-    fn read(&self, page: &Page, id: u64) -> Option<Entry> {
-        let packed = page.packed[page.find(id).ok()?];
-        Some(self.unpacked.get(&id).copied().unwrap_or(Entry::unpack(packed)))
+    fn read(&self, id: u64, packed: u128) -> Entry {
+        self.unpacked.get(&id).copied().unwrap_or(Entry::unpack(packed))
     }
 
     pub fn insert(&mut self, RegionId(id): RegionId, entry: Entry) {
-        let (page, packed) = (self.pages.entry(id / IDS_PER_PAGE).or_default(), entry.pack());
+        let packed = entry.pack();
         match packed {
             Some(_) => self.unpacked.remove(&id),
             None => self.unpacked.insert(id, entry),
         };
-        match page.find(id) {
-            Ok(at) => page.packed[at] = packed.unwrap_or(0),
-            Err(at) => page.packed.insert(at, packed.unwrap_or(0)),
-        }
-        page.present |= bit(id);
+        self.packed.insert(id, packed.unwrap_or(0));
     }
 
-    pub fn remove(&mut self, region @ RegionId(id): RegionId) -> Option<Entry> {
-        let (entry, page) = (self.get(region)?, self.pages.get_mut(&(id / IDS_PER_PAGE))?);
-        page.packed.remove(page.find(id).ok()?);
-        page.packed.shrink_to(page.packed.len().next_power_of_two());
-        page.present &= !bit(id);
-        if page.present == 0 {
-            self.pages.remove(&(id / IDS_PER_PAGE));
-        }
-        self.unpacked.remove(&id);
-        Some(entry)
+    pub fn remove(&mut self, RegionId(id): RegionId) -> Option<Entry> {
+        let packed = self.packed.remove(id)?;
+        Some(self.unpacked.remove(&id).unwrap_or(Entry::unpack(packed)))
     }
 
     /// Returns the routes with region ids above `after` in id order, or all routes for `None`.
     pub fn after(&self, after: Option<u64>) -> impl Iterator<Item = (u64, Entry)> {
-        self.pages.range(after.unwrap_or(0) / IDS_PER_PAGE..).flat_map(move |(number, page)| {
-            let ids = (0..IDS_PER_PAGE)
-                .map(move |at| number * IDS_PER_PAGE + at)
-                .filter(move |id| Some(*id) > after);
-            ids.filter_map(move |id| Some((id, self.read(page, id)?)))
-        })
+        self.packed.after(after).map(|(id, packed)| (id, self.read(id, packed)))
     }
 }
 

@@ -36,12 +36,12 @@ use tokio::sync::watch;
 
 use crate::schema::keys::Keys;
 use crate::schema::keyspace::keyspace_to_proto;
-use crate::store::Page;
+use crate::store::Record;
 use crate::store::reflector::{
-    Event, OutOfOrder, ReflectorSource, ReflectorTarget, RestartBackoff, list_and_watch,
+    Event, Load, OutOfOrder, ReflectorSource, ReflectorTarget, RestartBackoff, list_and_watch,
 };
 use cursor::{Cursor, NextMessage, StreamStart};
-use table::{RouteTableState, unsigned};
+use table::{Listing, RouteTableState, unsigned};
 
 /// Routes are stale if the store has not answered for this long. Its revision is read every second, and a broken watch is
 /// replaced within milliseconds.
@@ -300,6 +300,35 @@ pub async fn sync_routes(board: RouteTable, source: Arc<dyn ReflectorSource>) {
     }
 }
 
+/// A list on its way into the route table.
+struct RouteLoad<'a> {
+    board: &'a RouteTable,
+    listing: Listing,
+}
+
+impl Load for RouteLoad<'_> {
+    fn add(&mut self, records: &[Record]) {
+        self.listing.add(&self.board.read(), &self.board.shared.keys, records);
+    }
+
+    fn finish(self: Box<Self>, revision: i64, _as_of: BootTime) {
+        let RouteLoad { board, listing } = *self;
+        let (set_back, regions) = {
+            let mut table = board.shared.table.write();
+            (table.finish(listing, revision), table.routes.count())
+        };
+        if set_back {
+            tracing::warn!(revision, "the store was rolled back; sending all routes to every client again");
+        }
+        tracing::debug!(revision, regions, "loaded the route table");
+        let now = board.now();
+        board.with_sync_status(|standing| (standing.is_watching, standing.answered_at) = (true, now));
+        board.shared.changed.send_replace(());
+        board.shared.progress.send_replace(());
+        board.report();
+    }
+}
+
 impl ReflectorTarget for RouteTable {
     fn name(&self) -> &'static str {
         "route table"
@@ -309,24 +338,8 @@ impl ReflectorTarget for RouteTable {
         self.shared.clock.now()
     }
 
-    fn install(&self, page: Page, _as_of: BootTime) {
-        let (set_back, regions) = {
-            let mut board = self.shared.table.write();
-            let set_back = board.install(&self.shared.keys, &page);
-            (set_back, board.routes.count())
-        };
-        if set_back {
-            tracing::warn!(
-                revision = page.revision,
-                "the store was rolled back; sending all routes to every client again"
-            );
-        }
-        tracing::debug!(revision = page.revision, regions, "loaded the route table");
-        let now = self.now();
-        self.with_sync_status(|standing| (standing.is_watching, standing.answered_at) = (true, now));
-        self.shared.changed.send_replace(());
-        self.shared.progress.send_replace(());
-        self.report();
+    fn load(&self) -> Box<dyn Load + '_> {
+        Box::new(RouteLoad { board: self, listing: Listing::default() })
     }
 
     fn apply(&self, events: &[Event]) -> Result<bool, OutOfOrder> {

@@ -21,7 +21,9 @@
 //! A route takes 17 bytes, plus 2 to 8 in its datanode's index. A route in a keyspace takes 80 more for its
 //! key range, and one with followers about 80 more for its placement.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod listing;
+
+use std::collections::BTreeMap;
 
 use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId, Role};
 use metasrv_proto::admin::procedure_record::Kind;
@@ -39,8 +41,9 @@ use super::placements::Placements;
 use super::ring::{ChangeRing, RING_CAPACITY, RouteDelta};
 use crate::schema::keys::Keys;
 use crate::schema::record::{self, RecordError};
+use crate::store::Record;
 use crate::store::reflector::{Event, OutOfOrder};
-use crate::store::{Page, Record};
+pub(super) use listing::Listing;
 
 /// All routes at one store revision, and the recent changes from which clients can resume.
 pub struct RouteTableState {
@@ -121,112 +124,13 @@ impl RouteTableState {
         Ok(usize::try_from(self.ring.head().saturating_sub(head)).unwrap_or(usize::MAX))
     }
 
-    /// Updates the table from a full list, recording the difference as changes. Returns true if the store was
-    /// rolled back, in which case the table is rebuilt and every client gets a snapshot.
-    pub fn install(&mut self, keys: &Keys, page: &Page) -> bool {
-        let listed = ListedRecords::from_page(keys, page);
-        let began = self.held == 0;
-        let set_back = page.revision < self.held
-            || (self.installation != 0 && listed.installation != self.installation)
-            || listed.routes.iter().any(|(region, (route, _))| {
-                self.routes.get(RegionId(*region)).is_some_and(|entry| route.epoch < entry.epoch)
-            });
-        if set_back {
-            self.ambiguous = self.ambiguous.max(self.held.saturating_add(1));
-        }
-        if began || set_back {
-            self.rebuild(&listed);
-        } else {
-            self.revision = self.revision.max(listed.revision);
-            self.apply_difference(&listed);
-        }
-        self.keyspaces = listed.keyspaces;
-        self.held = page.revision;
-        self.installation = listed.installation;
-        self.ring.raise_floor(page.revision.max(self.ambiguous));
-        set_back
-    }
-
-    fn rebuild(&mut self, listed: &ListedRecords) {
-        self.era = self.era.saturating_add(1);
-        self.revision = listed.revision;
-        self.ring.clear();
-        (self.addresses, self.labels) = (DatanodeIndex::default(), Labels::default());
-        for heard in &listed.addresses {
-            self.addresses.update_address(heard.node, &heard.addr, heard.at);
-            if let Some(ended) = heard.ended {
-                self.addresses.set_ended(heard.node, ended);
-            }
-            if let Some(zone) = &heard.zone {
-                self.addresses.set_zone(heard.node, zone);
-            }
-            if let Some(has_tls) = heard.has_tls {
-                self.addresses.set_has_tls(heard.node, has_tls);
-            }
-        }
-        self.placements = Placements::default();
-        for (region, nodes) in &listed.placements {
-            self.placements.set(*region, nodes);
-        }
-        self.moves = self.listed_moves(listed);
-        self.by_key = KeyIndex::default();
-        self.routes = PackedRoutes::default();
-        for (region, (route, revision)) in &listed.routes {
-            self.by_key.set_range(*region, route.range.as_ref());
-            let node = self.addresses.number(node_of(route));
-            let label = self.labels.acquire(&route.group, 0);
-            self.addresses.add_region(node, RegionId(*region));
-            self.routes
-                .insert(RegionId(*region), Entry { epoch: route.epoch, revision: *revision, node, label });
-        }
-    }
-
-    fn apply_difference(&mut self, listed: &ListedRecords) {
-        let at = self.revision;
-        for heard in &listed.addresses {
-            self.update_node(heard, at);
-        }
-        let is_there =
-            |region: &u64| listed.routes.contains_key(region) || listed.unreadable.contains(region);
-        let gone: Vec<u64> =
-            self.routes.after(None).map(|(region, _)| region).filter(|region| !is_there(region)).collect();
-        for region in gone {
-            self.drop_route(region, at);
-        }
-        for (region, (route, _)) in &listed.routes {
-            self.put_route(*region, route, at);
-        }
-        let unplaced: Vec<u64> =
-            self.placements.regions().filter(|region| !listed.placements.contains_key(region)).collect();
-        for region in unplaced {
-            self.put_placement(region, &[], at);
-        }
-        for (region, nodes) in &listed.placements {
-            self.put_placement(*region, nodes, at);
-        }
-        let moves = self.listed_moves(listed);
-        let otherwise = self.moves.difference(&moves);
-        self.moves = moves;
-        for region in otherwise {
-            self.touch(Some(region), at);
-        }
-    }
-
-    fn listed_moves(&mut self, listed: &ListedRecords) -> ActiveMigrations {
-        let mut moves = ActiveMigrations::default();
-        for (procedure, record) in &listed.procedures {
-            if let Some((region, to)) = migration_target(record) {
-                moves.begin(*procedure, region, self.addresses.number(to));
-            }
-        }
-        moves
-    }
-
     fn put(&mut self, keys: &Keys, record: &Record) {
         let at = record.mod_revision;
         if let Some(region) = keys.parse_region(&record.key) {
             if let Some(route) = read_route(record) {
-                self.put_route(region.0, &route, at);
+                // A region's key range changes only together with its epoch, so `put_route` can ignore it.
+                self.by_key.set_range(region.0, route.range.as_ref());
+                self.put_route(region.0, node_of(&route), route.epoch, &route.group, at);
             }
         } else if let Some(name) = keys.parse_keyspace(&record.key) {
             if let Some(keyspace) = read::<KeyspaceRecord>(record) {
@@ -301,21 +205,17 @@ impl RouteTableState {
         }
     }
 
-    fn put_route(&mut self, region: u64, route: &RouteRecord, at: i64) {
-        // A region's key range changes only together with its epoch, so the comparison below can ignore it.
-        self.by_key.set_range(region, route.range.as_ref());
-        let node = self.addresses.number(node_of(route));
+    fn put_route(&mut self, region: u64, node: NodeKey, epoch: u64, group: &str, at: i64) {
+        let node = self.addresses.number(node);
         let before = self.routes.get(RegionId(region));
         if before.is_some_and(|before| {
-            before.node == node
-                && before.epoch == route.epoch
-                && self.labels.text(before.label) == route.group
+            before.node == node && before.epoch == epoch && self.labels.text(before.label) == group
         }) {
             return;
         }
         // Acquire the new label before releasing the old one, because they are usually the same.
-        let label = self.labels.acquire(&route.group, self.ring.first());
-        let entry = Entry { epoch: route.epoch, revision: at, node, label };
+        let label = self.labels.acquire(group, self.ring.first());
+        let entry = Entry { epoch, revision: at, node, label };
         self.routes.insert(RegionId(region), entry);
         self.ring.push(to_delta(region, &entry));
         self.addresses.add_region(node, RegionId(region));
@@ -393,22 +293,6 @@ impl RouteTableState {
     }
 }
 
-/// The decoded result of listing the route table's key range.
-#[derive(Default)]
-struct ListedRecords {
-    /// The highest mod revision among the listed records.
-    revision: i64,
-    installation: u64,
-    routes: BTreeMap<u64, (RouteRecord, i64)>,
-    /// Ids of regions whose route records exist but cannot be decoded.
-    unreadable: BTreeSet<u64>,
-    addresses: Vec<NodeUpdate>,
-    /// The node ids of each placement record, by region id.
-    placements: BTreeMap<u64, Vec<u64>>,
-    procedures: Vec<(u64, ProcedureRecord)>,
-    keyspaces: BTreeMap<String, KeyspaceRecord>,
-}
-
 /// A datanode's address, attributes and process state, taken from its node record or lease record.
 struct NodeUpdate {
     node: NodeKey,
@@ -420,36 +304,6 @@ struct NodeUpdate {
     zone: Option<String>,
     /// Whether the datanode's port expects TLS. `None` for a node record, which does not carry that.
     has_tls: Option<bool>,
-}
-
-impl ListedRecords {
-    fn from_page(keys: &Keys, page: &Page) -> ListedRecords {
-        let mut listed = ListedRecords::default();
-        for record in &page.records {
-            listed.revision = listed.revision.max(record.mod_revision);
-            if let Some(region) = keys.parse_region(&record.key) {
-                match read_route(record) {
-                    Some(route) => drop(listed.routes.insert(region.0, (route, record.mod_revision))),
-                    None => drop(listed.unreadable.insert(region.0)),
-                }
-            } else if let Some(heard) = decode_node_update(keys, record) {
-                listed.addresses.push(heard);
-            } else if let Some(region) = keys.parse_placement(&record.key) {
-                listed.placements.insert(region.0, read_placement(record));
-            } else if let Some(procedure) = keys.parse_procedure(&record.key) {
-                listed.procedures.extend(read::<ProcedureRecord>(record).map(|record| (procedure.0, record)));
-            } else if let Some(name) = keys.parse_keyspace(&record.key) {
-                listed
-                    .keyspaces
-                    .extend(read::<KeyspaceRecord>(record).map(|record| (name.to_owned(), record)));
-            } else if record.key == keys.installation()
-                && let Some(installation) = read::<InstallationRecord>(record)
-            {
-                listed.installation = installation.installation;
-            }
-        }
-        listed
-    }
 }
 
 fn to_delta(region: u64, entry: &Entry) -> RouteDelta {

@@ -34,9 +34,10 @@ pub fn may_be_out_of_queue(keys: &Keys, stored: &Page) -> bool {
 /// # Errors
 /// Fails if the queue could not be watched for the whole time.
 pub async fn find_campaigning_replicas(queue: &dyn ReflectorSource) -> Result<Vec<String>, StoreError> {
-    let page = queue.list().await?;
-    let mut names: BTreeSet<String> = page.records.iter().map(name).collect();
-    let mut watch = queue.watch(page.revision).await?;
+    let mut records = Vec::new();
+    let revision = queue.list(&mut |page| records.extend(page)).await?;
+    let mut names: BTreeSet<String> = records.iter().map(name).collect();
+    let mut watch = queue.watch(revision).await?;
     let deadline = tokio::time::Instant::now() + QUEUE_WATCH_DURATION;
     while let Ok(next) = tokio::time::timeout_at(deadline, watch.next()).await {
         let heard = next.map_err(|end| match end {

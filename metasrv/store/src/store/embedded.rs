@@ -21,13 +21,16 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use metasrv_base::durable;
 use redb::{Database, ReadableDatabase};
-use tokio::sync::{broadcast, watch};
+use tokio::sync::{broadcast, mpsc, watch};
 
-use super::{ListPosition, Outcome, Page, Record, Store, StoreError, Txn, check_key};
+use super::{ListPosition, Outcome, Page, PageVisitor, Record, Store, StoreError, Txn, check_key};
 pub use database::DiskFailure;
 use database::RecoverableDatabase;
 use file::{LockedFile, to_store_error};
 use tables::{RECORDS, REVISION, find, read_revision, revision};
+
+/// Number of records in one page of a list.
+const PAGE_RECORDS: usize = 5_000;
 
 /// A transaction that was committed to disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -86,12 +89,12 @@ impl EmbeddedStore {
         self.blocking("recover", RecoverableDatabase::recover).await
     }
 
-    /// Returns all records in `from..end`, in key order, at one revision.
+    /// Passes all records in `from..end` to `visit`, in key order. Returns the one revision that they are from.
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub async fn range(&self, from: String, end: String) -> Result<Page, StoreError> {
-        self.scan(from, move |key| key < end.as_str()).await
+    pub async fn range(&self, from: String, end: String, visit: PageVisitor<'_>) -> Result<i64, StoreError> {
+        self.scan(from, move |key| key < end.as_str(), visit).await
     }
 
     /// Returns the revision of the last transaction.
@@ -102,13 +105,16 @@ impl EmbeddedStore {
         self.read("read the revision", revision).await
     }
 
-    /// Returns the records from the key `from` on, up to the first key for which `belongs` is false.
+    /// Visits the records from the key `from` on, up to the first key for which `belongs` is false. Returns their
+    /// revision.
     async fn scan(
         &self,
         from: String,
         belongs: impl Fn(&str) -> bool + Send + 'static,
-    ) -> Result<Page, StoreError> {
-        self.read("list", move |database| {
+        visit: PageVisitor<'_>,
+    ) -> Result<i64, StoreError> {
+        let (sender, mut pages) = mpsc::channel(1);
+        let reading = self.read("list", move |database| {
             let read = database.begin_read().map_err(|error| to_store_error("list", error))?;
             let table = read.open_table(RECORDS).map_err(|error| to_store_error("list", error))?;
             let revision =
@@ -116,7 +122,11 @@ impl EmbeddedStore {
             let mut records = Vec::new();
             for entry in table.range(from.as_str()..).map_err(|error| to_store_error("list", error))? {
                 let (key, stored) = entry.map_err(|error| to_store_error("list", error))?;
-                if !belongs(key.value()) {
+                // Sending fails only if the caller has dropped the list.
+                let is_full = records.len() >= PAGE_RECORDS;
+                if !belongs(key.value())
+                    || (is_full && sender.blocking_send(std::mem::take(&mut records)).is_err())
+                {
                     break;
                 }
                 let (create_revision, mod_revision, value) = stored.value();
@@ -124,8 +134,15 @@ impl EmbeddedStore {
                 records.push(Record { key, value: value.to_vec(), create_revision, mod_revision });
             }
             Ok(Page { records, revision })
-        })
-        .await
+        });
+        let visiting = async {
+            while let Some(records) = pages.recv().await {
+                visit(records);
+            }
+        };
+        let Page { records, revision } = tokio::join!(reading, visiting).0?;
+        visit(records);
+        Ok(revision)
     }
 
     async fn read<T: Send + 'static>(
@@ -167,8 +184,14 @@ impl Store for EmbeddedStore {
     }
 
     async fn list(&self, prefix: &str) -> Result<Page, StoreError> {
+        let mut records = Vec::new();
+        let revision = self.list_pages(prefix, &mut |page| records.extend(page)).await?;
+        Ok(Page { records, revision })
+    }
+
+    async fn list_pages(&self, prefix: &str, visit: PageVisitor<'_>) -> Result<i64, StoreError> {
         let prefix = prefix.to_owned();
-        self.scan(prefix.clone(), move |key| key.starts_with(&prefix)).await
+        self.scan(prefix.clone(), move |key| key.starts_with(&prefix), visit).await
     }
 
     async fn list_part(

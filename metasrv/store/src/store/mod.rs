@@ -60,6 +60,9 @@ pub struct Page {
     pub revision: i64,
 }
 
+/// Receives the records of a list page by page, in key order, so that the list is never held in memory.
+pub type PageVisitor<'a> = &'a mut (dyn FnMut(Vec<Record>) + Send);
+
 /// Start position and direction of a partial list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ListPosition<'a> {
@@ -350,6 +353,14 @@ pub trait Store: Send + Sync + 'static {
     /// Returns all records whose keys start with `prefix`, in byte order, at one revision. An empty prefix
     /// matches every record.
     async fn list(&self, prefix: &str) -> Result<Page, StoreError>;
+
+    /// Passes the result of [`Store::list`] to `visit`, and returns its revision. After an error, some pages may
+    /// have been visited.
+    async fn list_pages(&self, prefix: &str, visit: PageVisitor<'_>) -> Result<i64, StoreError> {
+        let Page { records, revision } = self.list(prefix).await?;
+        visit(records);
+        Ok(revision)
+    }
 
     /// Returns up to `most` current records under `prefix`, starting at `place`. Use it for lists that are
     /// too large to hold in memory.

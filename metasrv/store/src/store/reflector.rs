@@ -27,7 +27,7 @@ use async_trait::async_trait;
 use metasrv_core::backoff::Backoff;
 use metasrv_core::time::BootTime;
 
-use super::{Page, Record, StoreError};
+use super::{PageVisitor, Record, StoreError};
 
 /// Interval between linearizable reads of the store's revision.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -116,8 +116,9 @@ pub trait Watch: Send {
 /// A key range of the store that can be listed and watched. Feeds the standby's mirror and the route table.
 #[async_trait]
 pub trait ReflectorSource: Send + Sync + 'static {
-    /// Returns all records of the range at one revision. The read is linearizable and has its own deadline.
-    async fn list(&self) -> Result<Page, StoreError>;
+    /// Passes all records of the range to `visit`, and returns the one revision that they are from. The read is
+    /// linearizable, and each page has its own deadline.
+    async fn list(&self, visit: PageVisitor<'_>) -> Result<i64, StoreError>;
 
     /// Opens a watch for all changes in the range after the revision `after`.
     async fn watch(&self, after: i64) -> Result<Box<dyn Watch>, StoreError>;
@@ -129,6 +130,18 @@ pub trait ReflectorSource: Send + Sync + 'static {
     fn rotate_endpoint(&self);
 }
 
+/// A list that is being decoded into a cache. It is dropped if the list fails.
+///
+/// The result may depend on no earlier content, because a store that was restored from a backup can have
+/// different values at the same revisions. A load also must not take as much memory again as the cache does.
+pub trait Load: Send {
+    /// Decodes one page.
+    fn add(&mut self, records: &[Record]);
+
+    /// Completes the cache. The list began at `as_of`, and returned `revision`.
+    fn finish(self: Box<Self>, revision: i64, as_of: BootTime);
+}
+
 /// A local cache that [`list_and_watch`] keeps current.
 pub trait ReflectorTarget: Send + Sync {
     /// Returns the name of the cache, for logs.
@@ -137,9 +150,8 @@ pub trait ReflectorTarget: Send + Sync {
     /// Returns the current time.
     fn now(&self) -> BootTime;
 
-    /// Replaces the whole cache with a list result. Nothing may be kept, because a store that was restored
-    /// from a backup can have different values at the same revisions.
-    fn install(&self, page: Page, as_of: BootTime);
+    /// Starts replacing the whole cache with the result of a list.
+    fn load(&self) -> Box<dyn Load + '_>;
 
     /// Applies watch events to the cache. Returns `Ok(false)` if the cached state is gone.
     ///
@@ -313,12 +325,12 @@ impl WatchRound<'_> {
 
     async fn begin(&mut self) -> Result<Box<dyn Watch>, RestartReason> {
         let (asked_at, what) = (self.now(), self.target.name());
-        let page = self.source.list().await.map_err(|error| {
+        let mut load = self.target.load();
+        let revision = self.source.list(&mut |records| load.add(&records)).await.map_err(|error| {
             tracing::debug!(what, %error, "failed to list the store");
             RestartReason::List
         })?;
-        let revision = page.revision;
-        self.target.install(page, asked_at);
+        load.finish(revision, asked_at);
         let opened = tokio::time::timeout(WATCH_OPEN_TIMEOUT, self.source.watch(revision)).await;
         opened.map_err(|_| RestartReason::Watch)?.map_err(|error| {
             tracing::debug!(what, %error, "failed to open a watch");
@@ -402,4 +414,17 @@ async fn check(keeper: &dyn ReflectorTarget, source: &dyn ReflectorSource) -> Op
     let (asked_at, held_before) = (keeper.now(), keeper.revision()?);
     let revision = source.revision().await.ok()?;
     Some(RevisionCheck { revision, held_before, asked_at })
+}
+
+#[cfg(test)]
+pub(crate) mod testing {
+    use super::ReflectorSource;
+    use crate::store::Page;
+
+    /// Returns the whole range of a source.
+    pub async fn list_whole(source: &dyn ReflectorSource) -> Page {
+        let mut records = Vec::new();
+        let revision = source.list(&mut |page| records.extend(page)).await.unwrap();
+        Page { records, revision }
+    }
 }

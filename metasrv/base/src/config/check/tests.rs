@@ -44,6 +44,7 @@ fn little_is_enough() {
             balance_delay: None,
             follower_replace_after: None,
             renewal_lane: true,
+            etcd_compaction: false,
             initial_fencing: false,
             console: Default::default(),
             tls: None,

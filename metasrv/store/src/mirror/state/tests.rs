@@ -6,7 +6,7 @@ use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId};
 use metasrv_proto::admin::{CounterRecord, NodeLeaseRecord, NodeRecord, RouteRecord};
 use proptest::prelude::*;
 
-use super::{Difference, MirroredState};
+use super::{MirroredState, Reload};
 use crate::schema::keys::Keys;
 use crate::schema::record::encode;
 use crate::store::Record;
@@ -100,13 +100,17 @@ proptest! {
                     prop_assert_eq!(mirror.apply(&keys(), &events), Ok(()));
                 }
                 Step::List => {
-                    mirror = MirroredState::from_records(&keys(), revision, stored.values());
+                    let records = Vec::from_iter(stored.values().cloned());
+                    // A list that fails after its first page leaves routes of two revisions.
+                    Reload::default().add(&mut mirror, &keys(), &records[..records.len() / 2]);
+                    let mut reload = Reload::default();
+                    records.chunks(3).for_each(|page| reload.add(&mut mirror, &keys(), page));
+                    reload.finish(&mut mirror, revision);
                     waiting.clear();
                 }
             }
         }
         let listed = MirroredState::from_records(&keys(), revision, stored.values());
-        prop_assert_eq!(mirror.difference(&listed), Difference::default());
         prop_assert_eq!(mirror, listed);
     }
 }

@@ -111,7 +111,8 @@ async fn the_embedded_store_delivers_placements() {
     let records = store().page().records.into_iter();
     commit(records.map(|record| Change::Put { key: record.key, value: record.value }).collect()).await;
     let source = EmbeddedSource::new(Arc::clone(&embedded), keys().route_table_range());
-    let (mut table, page) = (RouteTableState::default(), source.list().await.unwrap());
+    let (mut table, page) =
+        (RouteTableState::default(), crate::store::reflector::testing::list_whole(&source).await);
     table.install(&keys(), &page);
     let mut watch = source.watch(page.revision).await.unwrap();
     let key = keys().placement(RegionId(5));

@@ -6,14 +6,21 @@ use metasrv_proto::admin::InstallationRecord;
 
 use super::super::*;
 use super::reader::{INSTALLATION, SimulatedStore, keys};
+use crate::store::Page;
 
 fn board() -> RouteTable {
     RouteTable::new(keys(), Arc::new(VirtualClock(tokio::time::Instant::now())), Arc::new(Metrics::new()))
 }
 
+fn install(board: &RouteTable, page: &Page) {
+    let mut load = board.load();
+    load.add(&page.records);
+    load.finish(page.revision, BootTime::ZERO);
+}
+
 fn kept(events: &SimulatedStore) -> RouteTable {
     let board = board();
-    board.install(events.page(), BootTime::ZERO);
+    install(&board, &events.page());
     board
 }
 
@@ -98,7 +105,7 @@ async fn stale_routes_are_served_with_their_age() {
     assert_eq!(board.locate("other", &[]), Err(NotReady::Disconnected), "it may have been created since");
     assert_eq!(begin(&board, events.revision + 1).await, Err(NotReady::Disconnected));
 
-    board.install(events.page(), BootTime::ZERO);
+    install(&board, &events.page());
     assert_eq!(board.keyspaces(None).unwrap().age_ms, 0);
     tokio::time::sleep(STALE_AFTER).await;
     board.confirm(events.revision, board.now());
@@ -109,7 +116,7 @@ async fn stale_routes_are_served_with_their_age() {
 #[tokio::test(start_paused = true)]
 async fn nothing_is_told_before_the_first_leader_gave_the_installation_its_identity() {
     let board = board();
-    board.install(Page { records: Vec::new(), revision: 4 }, BootTime::ZERO);
+    install(&board, &Page { records: Vec::new(), revision: 4 });
     let waiting = tokio::spawn({
         let board = board.clone();
         async move { begin(&board, 0).await }
@@ -120,7 +127,7 @@ async fn nothing_is_told_before_the_first_leader_gave_the_installation_its_ident
     events.revision = 4;
     let record = InstallationRecord { installation: INSTALLATION, ..Default::default() };
     events.put(keys().installation(), &record);
-    board.install(events.page(), BootTime::ZERO);
+    install(&board, &events.page());
     assert_eq!(waiting.await.unwrap(), Ok(StreamStart::Snapshot));
 }
 
@@ -153,6 +160,6 @@ async fn a_lookup_waits_for_the_first_reading_of_the_store() {
     assert_eq!(look(board.clone()).await, Err(NotReady::Disconnected));
     let waiting = tokio::spawn(look(board.clone()));
     tokio::time::sleep(Duration::from_secs(1)).await;
-    board.install(events().page(), BootTime::ZERO);
+    install(&board, &events().page());
     assert_eq!(waiting.await.unwrap(), Ok(None));
 }
