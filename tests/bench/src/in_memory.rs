@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use metasrv::schema::keys::Keys;
 use metasrv::server::StoreWrapper;
 use metasrv::store::reflector::{ReflectorSource, Watch};
-use metasrv::store::{ListPosition, Outcome, Page, Record, Store, StoreError, Txn};
+use metasrv::store::{ListPosition, Outcome, Page, PageVisitor, Record, Store, StoreError, Txn};
 use metasrv_core::id::RegionId;
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::load::replicas::{arguments, replica};
@@ -39,9 +39,12 @@ impl InMemory {
         })
     }
 
-    fn add_to(&self, page: Page) -> Page {
-        let revision = page.revision;
-        Page { records: page.records.into_iter().chain(self.records()).collect(), revision }
+    /// Passes the routes to `visit`, in pages of the size that etcd returns.
+    fn visit(&self, visit: PageVisitor<'_>) {
+        let mut records = self.records().peekable();
+        while records.peek().is_some() {
+            visit(records.by_ref().take(5_000).collect());
+        }
     }
 }
 
@@ -68,8 +71,17 @@ impl Store for Seen<Arc<dyn Store>> {
     }
 
     async fn list(&self, prefix: &str) -> Result<Page, StoreError> {
-        let page = self.of.list(prefix).await?;
-        Ok(if prefix == self.routes.keys.regions() { self.routes.add_to(page) } else { page })
+        let mut records = Vec::new();
+        let revision = self.list_pages(prefix, &mut |page| records.extend(page)).await?;
+        Ok(Page { records, revision })
+    }
+
+    async fn list_pages(&self, prefix: &str, visit: PageVisitor<'_>) -> Result<i64, StoreError> {
+        let revision = self.of.list_pages(prefix, visit).await?;
+        if prefix == self.routes.keys.regions() {
+            self.routes.visit(visit);
+        }
+        Ok(revision)
     }
 
     async fn list_part(
@@ -88,8 +100,10 @@ impl Store for Seen<Arc<dyn Store>> {
 
 #[async_trait]
 impl ReflectorSource for Seen<Arc<dyn ReflectorSource>> {
-    async fn list(&self) -> Result<Page, StoreError> {
-        Ok(self.routes.add_to(self.of.list().await?))
+    async fn list(&self, visit: PageVisitor<'_>) -> Result<i64, StoreError> {
+        let revision = self.of.list(visit).await?;
+        self.routes.visit(visit);
+        Ok(revision)
     }
 
     async fn watch(&self, after: i64) -> Result<Box<dyn Watch>, StoreError> {

@@ -1,13 +1,21 @@
-//! What ranges cost a replica: it starts with a million routes without a keyspace, and with as many in one.
+//! What loading and ranges cost a replica: it starts with a million routes without a keyspace, and with as many in one.
 
 use std::time::Duration;
+
+use metasrv::store::{Change, Outcome, Store as _, Txn};
 
 use super::{Goal, Size, judge, replicas, routes};
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::figures::Figures;
+use metasrv_tests::replica::Replica;
+use metasrv_tests::space;
+use metasrv_tests::wait::eventually;
 
 /// What was needed only to read the routes is given back to the system after so many rounds.
 const REST: u32 = 4;
+
+/// Time limit for a second list.
+const LISTED: Duration = Duration::from_secs(120);
 
 /// All of it.
 pub async fn run(size: Size, figures: &mut Figures) {
@@ -23,10 +31,12 @@ pub async fn run(size: Size, figures: &mut Figures) {
         "ratio",
         Goal::AtMost(2.0),
     );
+    let peak = bare.2.max(ranged.2);
+    judge(figures, "load_peak_vs_rest", (peak * 100.0).round() / 100.0, "ratio", Goal::AtMost(1.3));
 }
 
-/// After which time a replica leads, and its resident bytes at rest.
-async fn start(size: Size, in_keyspace: bool) -> (Duration, u64) {
+/// Returns the time until a replica leads, its resident bytes at rest, and the higher ratio of peak to rest among it and a standby.
+async fn start(size: Size, in_keyspace: bool) -> (Duration, u64, f64) {
     let directory = tempfile::Builder::new().prefix("metasrv-bench-").tempdir();
     let directory = directory.unwrap_or_else(|error| panic!("no directory: {error}"));
     let (etcd, prefix) = (Etcd::start(1, directory.path()).await, "/keyspace");
@@ -38,13 +48,42 @@ async fn start(size: Size, in_keyspace: bool) -> (Duration, u64) {
     let mut replica = replicas::replica(&etcd, "one", prefix);
     replica.start(directory.path());
     let took = replicas::leads(&replica, size.nodes * size.some).await;
-    // A replica that hears of no change reads all routes again after ten seconds, and has several times as much for that while.
+    let (bytes, peak) = memory(&replica, size).await;
+    println!("it leads after {took:.1?}, and has {} MiB then; {} MiB at most", bytes >> 20, peak >> 20);
+
+    let mut standby = replicas::replica(&etcd, "two", prefix);
+    standby.start(directory.path());
+    replicas::mirrors(&standby).await;
+    let (standby_bytes, _) = memory(&standby, size).await;
+    list_again(&standby, &etcd).await;
+    let (later_bytes, standby_peak) = memory(&standby, size).await;
+    let standby_bytes = standby_bytes.min(later_bytes);
+    println!(
+        "a standby has {} MiB; {} MiB at most, with a second list",
+        standby_bytes >> 20,
+        standby_peak >> 20
+    );
+    (took, bytes, (peak as f64 / bytes as f64).max(standby_peak as f64 / standby_bytes as f64))
+}
+
+/// Returns a replica's lowest resident bytes over some rounds, and the highest since its start.
+async fn memory(replica: &Replica, size: Size) -> (u64, u64) {
     let mut bytes = u64::MAX;
     for _ in 0..REST * 10 {
         tokio::time::sleep(size.round / 10).await;
         bytes = bytes.min(replica.process().memory_bytes());
     }
-    let peak = replica.process().peak_bytes();
-    println!("it leads after {took:.1?}, and has {} MiB then; {} MiB at most", bytes >> 20, peak >> 20);
-    (took, bytes)
+    (bytes, replica.process().peak_bytes())
+}
+
+/// Makes a standby list all routes again. It does so if etcd's revision advances for ten seconds without a change of its keys.
+async fn list_again(standby: &Replica, etcd: &Etcd) {
+    let changes = vec![Change::Put { key: "/elsewhere".to_owned(), value: Vec::new() }];
+    let written = space::store(etcd).commit(Txn { compares: Vec::new(), changes }).await;
+    let Ok(Outcome::Done { revision }) = written else { panic!("a write to etcd: {written:?}") };
+    eventually(LISTED, "the standby has listed again", async || {
+        let held = standby.metric("metasrv_mirror_revision").await?;
+        if held >= revision as f64 { Ok(()) } else { Err(format!("its mirror is at revision {held}")) }
+    })
+    .await;
 }

@@ -45,7 +45,7 @@ pub async fn run(
     figures: &mut Figures,
 ) -> f64 {
     assert_eq!(nodes.len() as u64, size.nodes, "each node was offered the lane");
-    println!("the same nodes renew by UDP from {SOCKETS} sockets, in turns with a bare echo:");
+    println!("{} nodes renew by UDP from {SOCKETS} sockets, in turns with a bare echo:", size.nodes);
     let mut measure = async |server, load| measure(server, &mut nodes, load, size.round / 2).await;
     let mut rounds = Vec::new();
     for _ in 0..size.rounds {

@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::rate::median;
-use super::{Goal, count, judge, millis};
-use metasrv_tests::cluster::Cluster;
+use super::{Goal, Size, count, judge, millis};
 use metasrv_tests::figures::Figures;
 use metasrv_tests::load::lane::{fleet, metric};
 use metasrv_tests::lossy::{Link, LossyNode};
@@ -15,28 +13,16 @@ use metasrv_tests::wait::{now, within};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Measures the leader's processor time under a healthy fleet, as the median of five rounds.
-async fn measure_default_cost(cluster: &Cluster, figures: &mut Figures) {
-    let length = Duration::from_millis(if figures.of_a_quick_run { 200 } else { 4_000 });
-    let leader = cluster.replicas[0].process();
-    let (mut percents, mut rates) = (Vec::new(), Vec::new());
-    for _ in 0..5 {
-        let (datagrams, cpu, began) = (metric(cluster, "datagrams_total").await, leader.cpu_time(), now());
-        sleep(length).await;
-        let took = now().since(began);
-        percents.push((leader.cpu_time() - cpu).div_duration_f64(took) * 100.0);
-        rates.push((metric(cluster, "datagrams_total").await - datagrams) / took.as_secs_f64());
-    }
-    figures.add("default_fleet_cpu_percent", median(percents), "%");
-    figures.add("default_fleet_datagrams_per_s", median(rates).round(), "1/s");
+/// Returns the number of datanodes: that of `size`, but at most the 1,000 that get the lane's full pace.
+fn fleet_size(size: Size, figures: &Figures) -> u32 {
+    if figures.of_a_quick_run { 10 } else { u32::try_from(size.nodes).unwrap_or(u32::MAX).min(1_000) }
 }
 
 /// One datanode after another falls silent, while other programs keep half of the processors busy.
-pub async fn silence(figures: &mut Figures) {
-    let (size, rounds) = if figures.of_a_quick_run { (10, 1) } else { (1_000, 100) };
+pub async fn silence(size: Size, figures: &mut Figures) {
+    let size = fleet_size(size, figures);
+    let rounds = if figures.of_a_quick_run { 1 } else { size.min(100) as usize };
     let (cluster, nodes) = fleet(size).await;
-    println!("{size} datanodes on the SDK with default settings, which send heartbeats and datagrams:");
-    measure_default_cost(&cluster, figures).await;
     println!(
         "{size} datanodes, of which {rounds} fall silent one after another: until the leader suspects it:"
     );
@@ -79,8 +65,8 @@ pub async fn silence(figures: &mut Figures) {
 }
 
 /// All datagrams are lost, overtaken and delayed at random.
-pub async fn lossy(figures: &mut Figures) {
-    let (size, seconds) = if figures.of_a_quick_run { (10, 1) } else { (1_000, 600) };
+pub async fn lossy(size: Size, figures: &mut Figures) {
+    let (size, seconds) = (fleet_size(size, figures), if figures.of_a_quick_run { 1 } else { 600 });
     println!(
         "{size} datanodes for {seconds} s; 1 % of the datagrams are lost, 5 % overtaken, and all up to 20 ms late:"
     );

@@ -23,6 +23,7 @@ use super::{Goal, Size, count, judge, replicas, zookeeper};
 use metasrv_tests::console::Http;
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::figures::Figures;
+use metasrv_tests::load::lane::SMALL_FLEET;
 use metasrv_tests::process::Process;
 
 /// How often a node heartbeats, by default.
@@ -59,7 +60,8 @@ pub async fn run(size: Size, figures: &mut Figures) {
     figures.add("kib_per_node_beside_echo", beside / 1024.0, "KiB");
     let mut echo_side = Side { server: &echo.process, crowd: &mut echoes };
     let ours = some_regions(size, &etcd, directory, node, &mut echo_side, figures).await;
-    let lane_us = many_regions(size, &etcd, directory, node, (&mut echo_side, &echo.addr), figures).await;
+    many_regions(size, &etcd, directory, node, &mut echo_side, figures).await;
+    let lane_us = datagrams(size, &etcd, directory, &echo, figures).await;
     drop((echoes, echo));
     others(size, directory, ours, lane_us, figures).await;
 }
@@ -155,15 +157,15 @@ async fn some_regions(
     Ours { at_once, paced }
 }
 
-/// With more routes than would be put into an etcd here. Returns the microseconds of a renewal by datagram.
+/// With more routes than would be put into an etcd here.
 async fn many_regions(
     size: Size,
     etcd: &Etcd,
     directory: &Path,
     per_node: PerNode,
-    (echo, echo_addr): (&mut Side<'_>, &str),
+    echo: &mut Side<'_>,
     figures: &mut Figures,
-) -> f64 {
+) {
     let (regions, all) = (size.many, size.nodes * size.many);
     println!(
         "{} nodes with {regions} regions each, routes in memory, everything that is written behind reaches a real etcd; in \
@@ -175,12 +177,7 @@ async fn many_regions(
     replicas::leads(&shown.replica, all).await;
     replicas::hold_failovers(&shown.replica).await;
     let changing = Arc::new(AtomicU32::new(0));
-    let (addr, lanes) = (shown.replica.addr(), RefCell::new(Vec::new()));
-    let connect = async |index: u64| {
-        let node = NodeClient::connect(&addr, Datanode::new(index + 1, regions, &changing)).await;
-        node.inspect(|node| lanes.borrow_mut().extend(node.lane()))
-    };
-    let mut nodes = crowd(size.nodes, connect).await;
+    let mut nodes = nodes(size, regions, &shown.replica.addr(), &changing).await;
     let server = &shown.process;
     let measured = in_turns(echo, &mut Side { server, crowd: &mut nodes }, size.rounds, size.round).await;
     let at_once = beside_echo(&measured, "1000", figures);
@@ -211,9 +208,31 @@ async fn many_regions(
         shares.push(churn.per_second / steady.per_second);
     }
     judge(figures, "churn_rate_vs_steady", median(shares), "ratio", Goal::AtLeast(0.6));
-    // As cheap as the pings of silent streams, and without any heartbeat the replica would read all routes again.
+}
+
+/// Returns the microseconds of a renewal by datagram, in the largest fleet that uses the lane in any mode.
+async fn datagrams(
+    size: Size,
+    etcd: &Etcd,
+    directory: &Path,
+    echo: &EchoServer,
+    figures: &mut Figures,
+) -> f64 {
+    let size = size.with_nodes(size.nodes.min(SMALL_FLEET.into()));
+    routes::write(etcd, "/lane", size.nodes, size.some).await;
+    let mut replica = replicas::replica(etcd, "lane", "/lane");
+    replica.start(directory);
+    replicas::leads(&replica, size.nodes * size.some).await;
+    replicas::hold_failovers(&replica).await;
+    let (addr, lanes) = (replica.addr(), RefCell::new(Vec::new()));
+    let connect = async |index: u64| {
+        let node = NodeClient::connect(&addr, Datanode::new(index + 1, size.some, &Arc::default())).await;
+        node.inspect(|node| lanes.borrow_mut().extend(node.lane()))
+    };
+    let nodes = crowd(size.nodes, connect).await;
     nodes.set(Tempo::Every(INTERVAL * 4));
-    lane::run(size, (server, &addr), (echo.server, echo_addr), lanes.into_inner(), figures).await
+    lane::run(size, (replica.process(), &addr), (&echo.process, &echo.addr), lanes.into_inner(), figures)
+        .await
 }
 
 /// The figures of one comparison with the echo; says what one heartbeat costs.

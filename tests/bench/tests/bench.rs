@@ -53,14 +53,23 @@ async fn heartbeats_are_measured_beside_an_echo_etcd_and_zookeeper() {
     figures_of("steady", names.into_iter().chain(zookeeper)).await;
 }
 
+/// Goal: simulated datanodes and those on the SDK are measured in both modes, and the loss of the leader moves no region.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_default_settings_are_measured() {
+    let names = [
+        "default_node_cpu_vs_etcd_keepalive",
+        "fenced_node_cpu_vs_etcd_keepalive",
+        "default_cpu_growth_at_10x",
+        "default_expired_leases",
+        "etcd_bytes_per_busy_node_s",
+    ];
+    assert_eq!(figures_of("defaults", names).await["default_false_failovers"], 0);
+}
+
 /// Goal: a silent node is suspected, and bad datagrams move nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn silence_and_a_bad_network_are_measured() {
-    let figures = figures_of(
-        "silence,lossy",
-        ["default_fleet_cpu_percent", "silence_noticed_ms", "lossy_missed_leases"],
-    )
-    .await;
+    let figures = figures_of("silence,lossy", ["silence_noticed_ms", "lossy_missed_leases"]).await;
     assert_eq!(figures["lossy_moved_regions"], 0);
 }
 
@@ -86,8 +95,13 @@ async fn the_cost_of_balancing_is_measured() {
 /// Goal: a router finds each key, and each put through it arrives.
 #[tokio::test(flavor = "multi_thread")]
 async fn keyspaces_are_measured() {
-    let names =
-        ["router_lookups_per_s", "router_overhead_ratio", "keyspace_start_ratio", "keyspace_memory_ratio"];
+    let names = [
+        "router_lookups_per_s",
+        "router_overhead_ratio",
+        "keyspace_start_ratio",
+        "keyspace_memory_ratio",
+        "load_peak_vs_rest",
+    ];
     figures_of("router,keyspace", names).await;
 }
 

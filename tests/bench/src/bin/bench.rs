@@ -4,7 +4,8 @@
 //! | --- | --- | --- |
 //! | `steady` | a steady heartbeat beside a bare echo, a lease in etcd, a session in ZooKeeper; memory; load of etcd | `steady.rs` |
 //! | `balance` | steady heartbeats of an even fleet, with balancing on and off in turns | `balance.rs` |
-//! | `silence`, `lossy` | the cost of a fleet with default settings, and how soon a silent node is suspected; ten minutes of bad datagrams | `silence.rs` |
+//! | `defaults` | the cost of busy datanodes with default settings, at two sizes and in both modes; bytes put into etcd | `defaults.rs` |
+//! | `silence`, `lossy` | how soon a silent node is suspected; ten minutes of bad datagrams | `silence.rs` |
 //! | `storm` | a cold start with a million routes; a leader is killed under ten thousand nodes | `storm.rs` |
 //! | `router` | keys that a frontend's router finds a second; puts through it beside puts to a known address | `router.rs` |
 //! | `keyspace` | a cold start with a million routes in a keyspace, beside one without | `keyspace.rs` |
@@ -25,7 +26,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use metasrv_bench::{balance, console, keyspace, limits, router, silence, steady, storm};
+use metasrv_bench::{balance, console, defaults, keyspace, limits, router, silence, steady, storm};
 use metasrv_proto::admin::CreateRegionsRequest;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::figures::Figures;
@@ -48,10 +49,10 @@ struct Options {
     /// A few nodes for a few seconds: whether it works, not how well.
     #[arg(long)]
     quick: bool,
-    /// Only these parts: steady, balance, silence, lossy, storm, router, keyspace, console, object, shard, streams, leaders
+    /// Only these parts: steady, balance, defaults, silence, lossy, storm, router, keyspace, console, object, shard, streams, leaders
     #[arg(long, value_delimiter = ',', value_name = "PART,…")]
     only: Vec<Part>,
-    /// So many nodes in the parts steady, balance and storm, in the place of 10,000; the part console takes at most 1,000
+    /// So many nodes in the parts steady, balance, defaults and storm, in the place of 10,000; console, silence and lossy take at most 1,000
     #[arg(long)]
     nodes: Option<u64>,
     /// The figures go to figures/NAME.json in the target directory
@@ -63,6 +64,7 @@ struct Options {
 enum Part {
     Steady,
     Balance,
+    Defaults,
     Silence,
     Lossy,
     Storm,
@@ -124,6 +126,7 @@ async fn run(options: Options) -> Result<(), String> {
     if let Some(nodes) = options.nodes {
         size = size.with_nodes(nodes.max(1));
     }
+    let tenth = size.nodes.div_ceil(10);
     // At most two servers are connected with at a time, or one with a replica that is next to lead.
     let room = limits::make_room(size.nodes.saturating_mul(2)) / 2;
     if room < size.nodes {
@@ -141,11 +144,14 @@ async fn run(options: Options) -> Result<(), String> {
     if is_wanted(Part::Balance) {
         balance::run(size, &mut figures).await;
     }
+    if is_wanted(Part::Defaults) {
+        defaults::run(tenth.min(size.nodes), size, &mut figures).await;
+    }
     if is_wanted(Part::Silence) {
-        silence::silence(&mut figures).await;
+        silence::silence(size, &mut figures).await;
     }
     if is_wanted(Part::Lossy) {
-        silence::lossy(&mut figures).await;
+        silence::lossy(size, &mut figures).await;
     }
     if is_wanted(Part::Storm) {
         storm::run(size, &mut figures).await;

@@ -37,9 +37,8 @@ impl Heartbeat for Echo {
 }
 
 async fn serve(addr: String) -> Result<(), Box<dyn std::error::Error>> {
-    for serve in metasrv::heartbeat::udp::bind(addr.parse()?)? {
-        tokio::spawn(serve(Box::new(|bytes, _| bytes.len())));
-    }
+    let serve_datagrams = metasrv::heartbeat::udp::bind(addr.parse()?)?;
+    tokio::spawn(serve_datagrams(Box::new(|bytes, _| bytes.len())));
     let incoming = TcpIncoming::from(TcpListener::bind(addr).await?).with_nodelay(Some(true));
     let server = metasrv::server::transport().add_service(HeartbeatServer::new(Echo));
     Ok(server.serve_with_incoming(incoming).await?)
