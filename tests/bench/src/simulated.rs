@@ -25,19 +25,19 @@ use metasrv_tests::wait::{eventually, now};
 /// Time after its first lease by which each node is connected to the replica that is next to lead.
 pub const SETTLED: Duration = Duration::from_secs(8);
 
-/// A node that is sent away, or finds nobody, tries again after so long: the retry interval that metasrv dictates.
+/// Delay before a node reconnects after a rejection or a failed connection. Equals the retry interval that metasrv sends.
 const RETRY: Duration = Duration::from_millis(100);
 
 /// Time limit for all nodes to get a lease.
-const PATIENCE: Duration = Duration::from_secs(120);
+const LEASE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A node connects to the replica that is next to lead at a random moment of this time after it was named, in seconds.
 const MOMENTS: Range<f64> = 1.0..4.0;
 
-/// What nodes tell of their leases.
+/// The progress of the fleet in getting leases from the newest leader.
 #[derive(Default)]
-struct Heard {
-    /// By term: how many nodes were leased under it, when the first was and when the last.
+struct LeaseProgress {
+    /// The newest term that has granted a lease. `nodes`, `first` and `last` describe the first leases of this term.
     term: u64,
     nodes: u64,
     first: BootTime,
@@ -47,15 +47,15 @@ struct Heard {
 
 /// The running nodes. They end when this is dropped.
 pub struct Fleet {
-    heard: Arc<Mutex<Heard>>,
+    progress: Arc<Mutex<LeaseProgress>>,
     /// Leases that had ended before they were renewed.
     read_only: Arc<AtomicU64>,
     nodes: u64,
     tasks: JoinSet<()>,
 }
 
-fn look(heard: &Mutex<Heard>) -> MutexGuard<'_, Heard> {
-    heard.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock_progress(progress: &Mutex<LeaseProgress>) -> MutexGuard<'_, LeaseProgress> {
+    progress.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Fleet {
@@ -72,21 +72,21 @@ impl Fleet {
     fn start_with(nodes: Vec<Datanode>, replicas: &[Replica], sends_datagrams: bool) -> Fleet {
         let addrs: Arc<[String]> = replicas.iter().map(Replica::addr).collect();
         let mut fleet = Fleet {
-            heard: Arc::default(),
+            progress: Arc::default(),
             read_only: Arc::default(),
             nodes: nodes.len() as u64,
             tasks: JoinSet::new(),
         };
         for (index, node) in (0..).zip(nodes) {
             let phase = node.interval.mul_f64(count(index) / count(fleet.nodes));
-            let (heard, read_only) = (Arc::clone(&fleet.heard), Arc::clone(&fleet.read_only));
+            let (progress, read_only) = (Arc::clone(&fleet.progress), Arc::clone(&fleet.read_only));
             let wanderer = Wanderer {
                 node,
                 addrs: Arc::clone(&addrs),
                 at: 0,
                 near: None,
                 sends_datagrams,
-                heard,
+                progress,
                 read_only,
             };
             fleet.tasks.spawn(wanderer.live(phase));
@@ -106,19 +106,19 @@ impl Fleet {
 
     /// Returns the number of nodes that have had no lease in a term above `term`.
     pub fn unleased_after(&self, term: u64) -> u64 {
-        let heard = look(&self.heard);
-        self.nodes - if heard.term > term { heard.nodes } else { 0 }
+        let progress = lock_progress(&self.progress);
+        self.nodes - if progress.term > term { progress.nodes } else { 0 }
     }
 
     /// Waits until every node was leased under a term from this one on, above the other; says when the first was and the last.
     pub async fn leased_after(&self, below: u64, term: u64) -> (BootTime, BootTime) {
         let what = format!("every node is leased under term {term} or a later one, after {below}");
-        eventually(PATIENCE, &what, async || {
-            let heard = look(&self.heard);
-            if heard.term >= term && heard.nodes == self.nodes {
-                return Ok((heard.first, heard.last));
+        eventually(LEASE_TIMEOUT, &what, async || {
+            let progress = lock_progress(&self.progress);
+            if progress.term >= term && progress.nodes == self.nodes {
+                return Ok((progress.first, progress.last));
             }
-            Err(format!("{} are, under term {}; {}", heard.nodes, heard.term, heard.error))
+            Err(format!("{} are, under term {}; {}", progress.nodes, progress.term, progress.error))
         })
         .await
     }
@@ -131,7 +131,7 @@ struct Wanderer {
     /// Who is next to lead, and when to connect there.
     near: Option<(String, Instant)>,
     sends_datagrams: bool,
-    heard: Arc<Mutex<Heard>>,
+    progress: Arc<Mutex<LeaseProgress>>,
     read_only: Arc<AtomicU64>,
 }
 
@@ -154,7 +154,7 @@ impl Wanderer {
                 Ok(connection) => self.stay(&target, connection, &mut due, &mut standby).await,
                 Err(why) => why,
             };
-            look(&self.heard).error = why.to_string();
+            lock_progress(&self.progress).error = why.to_string();
             target = match (why, self.node.standby.take()) {
                 (Failure::NotLeader(Some(leader)), _) => leader,
                 // Its leader has ended: it comes to the next one when it has something to say.
@@ -261,15 +261,15 @@ impl Wanderer {
         if before.is_some_and(|before| before < now) {
             self.read_only.fetch_add(1, Ordering::Relaxed);
         }
-        let mut heard = look(&self.heard);
+        let mut progress = lock_progress(&self.progress);
         let term = self.node.leased_by;
-        if term > heard.term {
-            *heard = Heard { term, first: now, ..Heard::default() };
+        if term > progress.term {
+            *progress = LeaseProgress { term, first: now, ..LeaseProgress::default() };
         }
-        if term == heard.term && self.node.noted != term {
+        if term == progress.term && self.node.noted != term {
             self.node.noted = term;
-            heard.nodes += 1;
-            heard.last = now;
+            progress.nodes += 1;
+            progress.last = now;
         }
     }
 }

@@ -13,8 +13,8 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// The largest fleet that uses the lane without fencing mode.
 pub const SMALL_FLEET: u32 = 250;
 
-/// One replica with default timing, and so many datanodes with ten regions each, all on the lane. A fleet above [`SMALL_FLEET`]
-/// runs in fencing mode.
+/// Starts one replica with default timing, and `size` datanodes that have ten regions each and send UDP renewals. A fleet above
+/// [`SMALL_FLEET`] runs in fencing mode.
 pub async fn fleet(size: u32) -> (Cluster, Vec<LossyNode>) {
     let fences = size > SMALL_FLEET;
     let cluster =

@@ -108,7 +108,7 @@ impl Context {
     }
 
     /// Returns the time that a monitor lets pass between two walks over all nodes, however often the loop wakes.
-    /// It is zero below 100 nodes, and at most [`TICK_INTERVAL`].
+    /// The gap is zero below 100 nodes, and at most [`TICK_INTERVAL`].
     pub fn walk_gap(&self) -> Duration {
         let nodes = u32::try_from(self.leader.nodes().len()).unwrap_or(u32::MAX);
         WALK_GAP_PER_NODE.saturating_mul(nodes - nodes % 100).min(TICK_INTERVAL)
