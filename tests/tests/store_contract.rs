@@ -19,6 +19,7 @@ use metasrv_sim::etcd::served::Served;
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::http;
 use metasrv_tests::machine;
+use metasrv_tests::proxy::Proxy;
 use metasrv_tests::wait::eventually;
 use tempfile::TempDir;
 
@@ -231,4 +232,18 @@ async fn a_list_that_is_overtaken_by_a_compaction_is_begun_again() {
         let listed: Vec<String> = listed.unwrap().records.into_iter().map(|record| record.key).collect();
         assert!(listed == keys, "round {round}: {} records", listed.len());
     }
+}
+
+/// Goal: a list succeeds if each page takes longer than the 700 ms after which a read is sent again. Method: a proxy delays each
+/// request by 800 ms.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_list_waits_for_a_slow_page() {
+    let (_directory, etcd, direct) = etcd().await;
+    done(direct.as_ref(), vec![], vec![put("/list/a", "1"), put("/list/b", "2")]).await;
+    let proxy = Proxy::start(etcd.addr(0)).await;
+    let store = EtcdStore::new(&vec![proxy.endpoint()]).unwrap();
+    let expected = store.list("/list/").await.unwrap();
+    assert_eq!(expected.records.len(), 2);
+    proxy.set_delay(Duration::from_millis(800));
+    assert_eq!(store.list("/list/").await.unwrap(), expected);
 }

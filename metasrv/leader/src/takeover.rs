@@ -37,7 +37,7 @@ use metasrv_store::schema::record::{RecordError, Versioned};
 use metasrv_store::schema::terms::TermsError;
 use metasrv_store::store::fenced::{CommitError, FencedStore};
 use metasrv_store::store::write_behind::WriteBehind;
-use metasrv_store::store::{Store, StoreError};
+use metasrv_store::store::{Store, StoreError, restart_if_compacted};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -480,17 +480,19 @@ pub async fn load(
     candidate.metrics.takeovers.with_label_values(&[from]).inc();
     let state = match mirrored {
         Some(state) => state,
-        None => list_state(candidate).await?,
+        None => {
+            // The mirror would hold a second copy of all routes.
+            let _paused = candidate.mirror.as_ref().map(Mirror::pause);
+            restart_if_compacted(|| list_state(candidate)).await?
+        }
     };
     let inheritance = build_state(&candidate.keys, state)?;
     tracing::info!(from, took = ?candidate.clock.now().since(began), "loaded the metadata");
     Ok(inheritance)
 }
 
-async fn list_state(candidate: &Candidate) -> Result<MirroredState, TakeoverError> {
-    let Candidate { store, keys, mirror, .. } = candidate;
-    // The mirror would hold a second copy of all routes.
-    let _paused = mirror.as_ref().map(Mirror::pause);
+async fn list_state(candidate: &Candidate) -> Result<MirroredState, StoreError> {
+    let Candidate { store, keys, .. } = candidate;
     let state = Mutex::new(MirroredState::default());
     let prefixes = [
         keys.nodes(),

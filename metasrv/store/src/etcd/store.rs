@@ -1,13 +1,17 @@
 //! Implements the metadata store on etcd's key-value and transaction APIs.
 
+use std::time::Duration;
+
 use async_trait::async_trait;
-use etcd_client::{CompareOp, GetOptions, KeyValue, PutOptions, SortOrder, SortTarget, TxnOp, TxnOpResponse};
+use etcd_client::{
+    Client, CompareOp, GetOptions, KeyValue, PutOptions, SortOrder, SortTarget, TxnOp, TxnOpResponse,
+};
 
 use super::connection::{CALL_TIMEOUT, EtcdConnection, Members, kv};
 use super::paging::RangeSplitter;
 use crate::store::{
     Change, Compare, ListPosition, MAX_PREFIX_RECORDS, Outcome, Page, PageVisitor, Record, Store, StoreError,
-    Txn, check_key,
+    Txn, check_key, restart_if_compacted,
 };
 
 /// Maximum number of records in one page of a list. A page of routes is about 0.5 MB.
@@ -16,8 +20,32 @@ const MAX_PAGE_RECORDS: i64 = 5_000;
 /// Factor by which the page size shrinks after a page exceeds the message size limit or times out.
 const PAGE_SHRINK_FACTOR: i64 = 32;
 
-/// Maximum number of times that a list restarts because its revision was compacted.
-const MAX_LIST_RESTARTS: usize = 5;
+/// Maximum time to wait for one page of a list.
+const MAX_PAGE_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The size and the timeout of the next page of a list.
+#[derive(Clone, Copy)]
+struct PageLimits {
+    records: i64,
+    /// Set once a page has timed out. Each request is then sent only once, because etcd keeps working on an
+    /// abandoned one, and copies would delay each other.
+    timeout: Option<Duration>,
+}
+
+impl PageLimits {
+    /// Returns the limits with which to retry a failed page, or the error if a retry cannot help.
+    fn after_error(self, error: StoreError) -> Result<PageLimits, StoreError> {
+        let timeout = match error {
+            _ if self.records <= 1 => return Err(error),
+            StoreError::MessageTooLarge { .. } => self.timeout,
+            StoreError::TimedOut { .. } => {
+                Some(self.timeout.map_or(CALL_TIMEOUT, |last| last.saturating_mul(2).min(MAX_PAGE_TIMEOUT)))
+            }
+            _ => return Err(error),
+        };
+        Ok(PageLimits { records: self.records.div_euclid(PAGE_SHRINK_FACTOR).max(1), timeout })
+    }
+}
 
 /// A [`Store`] backed by an etcd cluster.
 pub struct EtcdStore {
@@ -58,26 +86,28 @@ impl EtcdStore {
         end: &[u8],
         order: SortOrder,
         revision: i64,
-        limit: i64,
+        limits: PageLimits,
     ) -> Result<(Vec<Record>, i64, bool), StoreError> {
-        self.connection
-            .call_with_retry("list", CALL_TIMEOUT, |client| {
-                let options = GetOptions::new()
-                    .with_range(end)
-                    .with_limit(limit)
-                    .with_revision(revision)
-                    .with_sort(SortTarget::Key, order);
-                let from = from.to_owned();
-                async move { kv(&client).get(from, Some(options)).await }
-            })
-            .await
-            .and_then(|mut answer| {
-                let at = answer.header().map_or(0, etcd_client::ResponseHeader::revision);
-                let more = answer.more();
-                let records: Result<Vec<Record>, StoreError> =
-                    answer.take_kvs().iter().map(to_record).collect();
-                Ok((records?, at, more))
-            })
+        let read = |client: Client| {
+            let options = GetOptions::new()
+                .with_range(end)
+                .with_limit(limits.records)
+                .with_revision(revision)
+                .with_sort(SortTarget::Key, order);
+            let from = from.to_owned();
+            async move { kv(&client).get(from, Some(options)).await }
+        };
+        let mut answer = match limits.timeout {
+            None => self.connection.call_with_retry("list", CALL_TIMEOUT, read).await?,
+            Some(timeout) => match self.connection.call_once("list", timeout, read).await {
+                // A read changes nothing, so its outcome is never unknown.
+                Err(StoreError::Unknown { operation, why }) => Err(StoreError::TimedOut { operation, why }),
+                result => result,
+            }?,
+        };
+        let at = answer.header().map_or(0, etcd_client::ResponseHeader::revision);
+        let records: Result<Vec<Record>, StoreError> = answer.take_kvs().iter().map(to_record).collect();
+        Ok((records?, at, answer.more()))
     }
 
     /// Passes all records in `first..end` to `visit`, in key order. Returns the one revision that they are from.
@@ -87,7 +117,7 @@ impl EtcdStore {
         end: &[u8],
         visit: PageVisitor<'_>,
     ) -> Result<i64, StoreError> {
-        self.read_pages(first, end, RangeSplitter::default(), usize::MAX, true, visit).await
+        self.read_pages(first, end, RangeSplitter::new(first), usize::MAX, true, visit).await
     }
 
     /// Returns up to `most` records of `from..end` in ascending order, limited to one page.
@@ -121,25 +151,24 @@ impl EtcdStore {
     ) -> Result<i64, StoreError> {
         let (mut first_revision, mut left) = (0, most);
         let mut from = first.as_bytes().to_vec();
-        let mut limit = MAX_PAGE_RECORDS;
+        let mut limits = PageLimits { records: MAX_PAGE_RECORDS, timeout: None };
         loop {
-            limit = limit.min(i64::try_from(left).unwrap_or(i64::MAX)).max(1);
+            limits.records = limits.records.min(i64::try_from(left).unwrap_or(i64::MAX)).max(1);
             let stop = parts.end(&from, end);
             let revision = if at_one_revision { first_revision } else { 0 };
             let (records, at, more) =
-                match self.read_page(&from, &stop, SortOrder::Ascend, revision, limit).await {
+                match self.read_page(&from, &stop, SortOrder::Ascend, revision, limits).await {
                     Ok(read) => read,
-                    Err(error) if limit > 1 && may_need_smaller_page(&error) => {
-                        limit = limit.div_euclid(PAGE_SHRINK_FACTOR).max(1);
+                    Err(error) => {
+                        limits = limits.after_error(error)?;
                         continue;
                     }
-                    Err(error) => return Err(error),
                 };
             if first_revision == 0 {
                 first_revision = at;
             }
             let keys: Vec<&str> = records.iter().map(|record| record.key.as_str()).collect();
-            parts.record_page(&keys, usize::try_from(limit).unwrap_or(usize::MAX), more);
+            parts.record_page(&keys, usize::try_from(limits.records).unwrap_or(usize::MAX), more);
             from = match records.last() {
                 // Appending a zero byte gives the smallest key after the last one read.
                 Some(last) if more => format!("{}\0", last.key).into_bytes(),
@@ -151,7 +180,7 @@ impl EtcdStore {
                 return Ok(first_revision);
             }
             // Grow the page size again, so that one timeout does not slow down the rest of a long list.
-            limit = limit.saturating_mul(2).min(MAX_PAGE_RECORDS);
+            limits.records = limits.records.saturating_mul(2).min(MAX_PAGE_RECORDS);
         }
     }
 }
@@ -171,14 +200,12 @@ impl Store for EtcdStore {
     }
 
     async fn list(&self, prefix: &str) -> Result<Page, StoreError> {
-        let mut restarts = 0;
-        loop {
+        restart_if_compacted(|| async {
             let mut records = Vec::new();
-            match self.list_pages(prefix, &mut |page| records.extend(page)).await {
-                Err(StoreError::Compacted { .. }) if restarts < MAX_LIST_RESTARTS => restarts += 1,
-                result => return result.map(|revision| Page { records, revision }),
-            }
-        }
+            let revision = self.list_pages(prefix, &mut |page| records.extend(page)).await?;
+            Ok(Page { records, revision })
+        })
+        .await
     }
 
     async fn list_pages(&self, prefix: &str, visit: PageVisitor<'_>) -> Result<i64, StoreError> {
@@ -196,7 +223,9 @@ impl Store for EtcdStore {
         let first = if prefix.is_empty() { "\0" } else { prefix };
         let end = match place {
             ListPosition::First => {
-                return self.read_ascending(first, &prefix_end(prefix), RangeSplitter::default(), most).await;
+                return self
+                    .read_ascending(first, &prefix_end(prefix), RangeSplitter::new(first), most)
+                    .await;
             }
             ListPosition::After(key) => {
                 // Appending a zero byte gives the smallest key after `key`.
@@ -208,18 +237,16 @@ impl Store for EtcdStore {
             ListPosition::Last => prefix_end(prefix),
             ListPosition::Before(key) => key.as_bytes().to_vec(),
         };
-        let mut limit = i64::try_from(most).unwrap_or(i64::MAX).min(MAX_PAGE_RECORDS);
+        let records = i64::try_from(most).unwrap_or(i64::MAX).min(MAX_PAGE_RECORDS);
         // etcd rejects an empty range, and treats a limit of 0 as unlimited.
-        if limit == 0 || (end != [0] && first.as_bytes() >= end.as_slice()) {
+        if records == 0 || (end != [0] && first.as_bytes() >= end.as_slice()) {
             return Ok(Vec::new());
         }
+        let mut limits = PageLimits { records, timeout: None };
         loop {
-            match self.read_page(first.as_bytes(), &end, SortOrder::Descend, 0, limit).await {
+            match self.read_page(first.as_bytes(), &end, SortOrder::Descend, 0, limits).await {
                 Ok((records, ..)) => return Ok(records),
-                Err(error) if limit > 1 && may_need_smaller_page(&error) => {
-                    limit = limit.div_euclid(PAGE_SHRINK_FACTOR).max(1)
-                }
-                Err(error) => return Err(error),
+                Err(error) => limits = limits.after_error(error)?,
             }
         }
     }
@@ -278,11 +305,6 @@ impl Store for EtcdStore {
             .collect();
         Ok(Outcome::Refused { revision, found: found? })
     }
-}
-
-/// Returns whether a smaller page might succeed: the response exceeded the message size limit, or timed out.
-fn may_need_smaller_page(error: &StoreError) -> bool {
-    matches!(error, StoreError::MessageTooLarge { .. } | StoreError::TimedOut { .. })
 }
 
 /// Returns the exclusive end of the range of keys that start with `prefix`, by incrementing the prefix's last

@@ -20,6 +20,11 @@ impl Keys {
         Keys { root: format!("{prefix}/v1") }
     }
 
+    /// Returns the key scheme that `key` belongs to, or `None` if the key has no schema version.
+    pub(crate) fn containing(key: &str) -> Option<Keys> {
+        key.rsplit_once("/v1/").map(|(prefix, _)| Keys::new(prefix))
+    }
+
     /// Returns the prefix that was passed to [`Keys::new`].
     pub fn prefix(&self) -> &str {
         self.root.strip_suffix("/v1").unwrap_or(&self.root)

@@ -38,6 +38,9 @@ pub const MAX_KEY_BYTES: usize = 1 << 10;
 /// Maximum number of records that [`Store::get_together`] returns for its prefix.
 pub const MAX_PREFIX_RECORDS: usize = 1_000;
 
+/// Maximum number of times that a list restarts because its revision was compacted.
+const MAX_LIST_RESTARTS: usize = 5;
+
 /// A stored key with its value and revisions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Record {
@@ -405,6 +408,22 @@ pub trait Store: Send + Sync + 'static {
     /// Commits a transaction. After [`StoreError::Unknown`], the transaction may have been applied, or may
     /// still be.
     async fn commit(&self, txn: Txn) -> Result<Outcome, StoreError>;
+}
+
+/// Runs `list`, and runs it again if the store compacts its revision between two pages.
+///
+/// # Errors
+/// Any other error of `list`, or [`StoreError::Compacted`] if five restarts were not enough.
+pub async fn restart_if_compacted<T, F: Future<Output = Result<T, StoreError>>>(
+    list: impl Fn() -> F,
+) -> Result<T, StoreError> {
+    for _ in 0..MAX_LIST_RESTARTS {
+        match list().await {
+            Err(StoreError::Compacted { .. }) => {}
+            result => return result,
+        }
+    }
+    list().await
 }
 
 /// Calls `see` for each record under `prefix` in key order, reading at most `part` records at a time. The

@@ -1,18 +1,19 @@
 //! Tests that a takeover never uses an incomplete mirror, and falls back to listing the store.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use metasrv_core::id::{Fence, RegionId};
 use metasrv_core::lease::LeadershipLease;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::CandidateRecord;
 use metasrv_store::schema::record::encode;
-use metasrv_store::store::Change;
+use metasrv_store::store::{Change, Outcome, Page, PageVisitor, Record, Store, StoreError, Txn};
 
 use super::{MirrorFixture, WatchBehavior, keys, node};
-use crate::{Candidate, Leader, take_over};
+use crate::{Candidate, Leader, TakeoverError, take_over};
 
 impl MirrorFixture {
     fn candidate(&self) -> Candidate {
@@ -27,14 +28,16 @@ impl MirrorFixture {
 
     /// Wins the election and starts leading.
     async fn lead(&self) -> Arc<Leader> {
-        let candidate = self.candidate();
+        self.try_lead(self.candidate()).await.unwrap_or_else(|error| panic!("{error}"))
+    }
+
+    async fn try_lead(&self, candidate: Candidate) -> Result<Arc<Leader>, TakeoverError> {
         let key = format!("{}/1f", keys().election());
         let value = encode(&candidate.record);
         let create_revision = self.watched.write(Change::Put { key: key.clone(), value }).await;
         let lease = Arc::new(LeadershipLease::new(BootTime::MAX, Duration::from_secs(5)));
         let now = candidate.clock.now();
-        let prepared = take_over(candidate, Fence { key, create_revision }, lease, None).await;
-        prepared.unwrap_or_else(|error| panic!("{error}")).lead(now).leader
+        Ok(take_over(candidate, Fence { key, create_revision }, lease, None).await?.lead(now).leader)
     }
 
     fn takeovers(&self, state: &str) -> u64 {
@@ -166,5 +169,48 @@ async fn what_a_later_version_wrote_stops_a_takeover_and_garbage_does_not() {
         if let Err(error) = taken {
             assert!(error.to_string().contains(&key), "{error}");
         }
+    }
+}
+
+/// A store that fails a number of lists of the routes after their first page, as etcd does after a compaction.
+struct CompactingStore {
+    store: Arc<dyn Store>,
+    compactions_left: AtomicUsize,
+}
+
+#[async_trait]
+impl Store for CompactingStore {
+    async fn get(&self, key: &str) -> Result<Option<Record>, StoreError> {
+        self.store.get(key).await
+    }
+
+    async fn list(&self, prefix: &str) -> Result<Page, StoreError> {
+        self.store.list(prefix).await
+    }
+
+    async fn list_pages(&self, prefix: &str, visit: PageVisitor<'_>) -> Result<i64, StoreError> {
+        let revision = self.store.list_pages(prefix, visit).await?;
+        if prefix != keys().regions() || self.compactions_left.load(Ordering::SeqCst) == 0 {
+            return Ok(revision);
+        }
+        self.compactions_left.fetch_sub(1, Ordering::SeqCst);
+        Err(StoreError::Compacted { why: "required revision has been compacted".to_owned() })
+    }
+
+    async fn commit(&self, txn: Txn) -> Result<Outcome, StoreError> {
+        self.store.commit(txn).await
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_takeover_restarts_its_list_after_a_compaction_up_to_five_times() {
+    for (compactions, expected_regions) in [(1, Some(2)), (5, Some(2)), (6, None)] {
+        let followed = MirrorFixture::new();
+        followed.running.abort();
+        followed.watched.route(1).await;
+        followed.watched.route(2).await;
+        let store = CompactingStore { store: followed.watched.store(), compactions_left: compactions.into() };
+        let leader = followed.try_lead(Candidate { store: Arc::new(store), ..followed.candidate() }).await;
+        assert_eq!(leader.ok().as_deref().map(regions), expected_regions, "{compactions} compactions");
     }
 }
