@@ -81,7 +81,7 @@ impl Sharding {
     /// Like [`Sharding::round`], without the steps that `constraints` rule out.
     pub fn round_within(&mut self, view: &View<'_>, constraints: &Constraints, now: BootTime) -> Advice {
         let elapsed = self.memory.last_round().map_or(Duration::ZERO, |last| now.since(last));
-        let regions = self.memory.observe(view.keyspaces, now);
+        self.memory.observe(view.keyspaces, now);
         self.budget.refund(self.memory.take_undone());
         self.budget.refill(view.datanodes.len(), elapsed);
         let learns_until = self.leads_since + WARM_UP_PERIOD;
@@ -95,7 +95,6 @@ impl Sharding {
             view,
             constraints,
             &mut self.memory,
-            regions,
             self.budget.allowance(),
             self.progress.clone(),
             now,
@@ -126,9 +125,8 @@ impl Sharding {
         if !self.is_limited || view.still.is_some() {
             return Vec::new();
         }
-        let (regions, allowance) = (self.memory.recall(view.keyspaces, now), self.budget.allowance());
-        let mut plan =
-            Plan::new(view, constraints, &mut self.memory, regions, allowance, self.progress.clone(), now);
+        let allowance = self.budget.allowance();
+        let mut plan = Plan::new(view, constraints, &mut self.memory, allowance, self.progress.clone(), now);
         let mut steps = Vec::new();
         plan.plan_moves(Auto::On, &mut steps);
         let Plan { progress, is_limited, charged, .. } = plan;

@@ -21,22 +21,26 @@ const LISTED: Duration = Duration::from_secs(120);
 pub async fn run(size: Size, figures: &mut Figures) {
     println!("a replica starts with {} routes, without a keyspace and in one:", size.nodes * size.some);
     let (bare, ranged) = (start(size, false).await, start(size, true).await);
-    let ratio = |ranged: f64, bare: f64| (ranged / bare * 100.0).round() / 100.0;
-    let time = ratio(ranged.0.as_secs_f64(), bare.0.as_secs_f64());
-    judge(figures, "keyspace_start_ratio", time, "ratio", Goal::AtMost(2.0));
-    judge(
-        figures,
-        "keyspace_memory_ratio",
-        ratio(ranged.1 as f64, bare.1 as f64),
-        "ratio",
-        Goal::AtMost(2.0),
-    );
-    let peak = bare.2.max(ranged.2);
-    judge(figures, "load_peak_vs_rest", (peak * 100.0).round() / 100.0, "ratio", Goal::AtMost(1.3));
+    let mut judge_ratio = |name, ratio: f64, limit| {
+        judge(figures, name, (ratio * 100.0).round() / 100.0, "ratio", Goal::AtMost(limit));
+    };
+    judge_ratio("keyspace_start_ratio", ranged.took.div_duration_f64(bare.took), 2.0);
+    judge_ratio("keyspace_memory_ratio", ranged.rest_bytes as f64 / bare.rest_bytes as f64, 2.0);
+    judge_ratio("load_peak_vs_rest", bare.peak_vs_rest.max(ranged.peak_vs_rest), 1.3);
 }
 
-/// Returns the time until a replica leads, its resident bytes at rest, and the higher ratio of peak to rest among it and a standby.
-async fn start(size: Size, in_keyspace: bool) -> (Duration, u64, f64) {
+/// The cost of starting a leader and a standby.
+struct StartCost {
+    /// Time until the first replica leads.
+    took: Duration,
+    /// The leader's resident bytes at rest.
+    rest_bytes: u64,
+    /// Ratio of peak memory to memory at rest, for the replica where it is higher.
+    peak_vs_rest: f64,
+}
+
+/// Starts a leader and then a standby, and makes the standby list all routes again.
+async fn start(size: Size, in_keyspace: bool) -> StartCost {
     let directory = tempfile::Builder::new().prefix("metasrv-bench-").tempdir();
     let directory = directory.unwrap_or_else(|error| panic!("no directory: {error}"));
     let (etcd, prefix) = (Etcd::start(1, directory.path()).await, "/keyspace");
@@ -63,7 +67,8 @@ async fn start(size: Size, in_keyspace: bool) -> (Duration, u64, f64) {
         standby_bytes >> 20,
         standby_peak >> 20
     );
-    (took, bytes, (peak as f64 / bytes as f64).max(standby_peak as f64 / standby_bytes as f64))
+    let peak_vs_rest = (peak as f64 / bytes as f64).max(standby_peak as f64 / standby_bytes as f64);
+    StartCost { took, rest_bytes: bytes, peak_vs_rest }
 }
 
 /// Returns a replica's lowest resident bytes over some rounds, and the highest since its start.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::advice::{Planned, Reason, Step, Trigger};
 use super::bound::{MAX_SKEW_PERCENT, SplitKeyResult};
 use super::sizes::SizeSplits;
-use super::view::Keyspace;
+use super::view::{Keyspace, Region};
 use crate::id::{NodeId, RegionId};
 use crate::share::{MILLION, scaled};
 use crate::time::BootTime;
@@ -53,6 +53,15 @@ pub struct RegionLoadHistory {
     pub changed: BootTime,
 }
 
+/// Returns the history that each region of a keyspace would have if it were first observed at `now`.
+fn fresh_histories(keyspace: &Keyspace, now: BootTime) -> impl Iterator<Item = RegionLoadHistory> {
+    let nexts = keyspace.regions.iter().skip(1).map(|next| next.region).chain([NO_SUCCESSOR]);
+    keyspace.regions.iter().zip(nexts).map(move |(&Region { region, node, load, .. }, next)| {
+        let heat = load.saturating_mul(u64::from(keyspace.weight));
+        RegionLoadHistory { region, next, node, heat, peak: heat, changed: now }
+    })
+}
+
 /// A recent move of a region.
 #[derive(Clone, Copy, Debug)]
 struct RecentMove {
@@ -93,28 +102,24 @@ impl ShardingHistory {
         self.last
     }
 
-    /// Updates the history from the current view. Returns each region's history, in the order of the view.
-    pub fn observe(&mut self, keyspaces: &[Keyspace], now: BootTime) -> Vec<RegionLoadHistory> {
+    /// Updates the history from the current view, in place.
+    pub fn observe(&mut self, keyspaces: &[Keyspace], now: BootTime) {
         let last = self.last.replace(now);
         let elapsed = last.map_or(Duration::ZERO, |last| now.since(last));
         let load_stays = decay_factor(elapsed, LOAD_HALF_LIFE);
         let peak_stays = decay_factor(elapsed, PEAK_HALF_LIFE);
-        let mut seen = Vec::with_capacity(keyspaces.iter().map(|keyspace| keyspace.regions.len()).sum());
+        // New regions are appended behind the `sorted` entries of the last round.
+        let sorted = self.known.len();
+        let regions: usize = keyspaces.iter().map(|keyspace| keyspace.regions.len()).sum();
+        self.known.reserve(regions.saturating_sub(sorted));
+        let mut is_in_view = vec![false; sorted];
         for keyspace in keyspaces {
             // The previous region, if its range has changed. A new region that follows was split off from it.
             let mut parent: Option<RegionLoadHistory> = None;
-            let nexts = keyspace.regions.iter().skip(1).map(|next| next.region).chain([NO_SUCCESSOR]);
-            for (region, next) in keyspace.regions.iter().zip(nexts) {
-                let heat = region.load.saturating_mul(u64::from(keyspace.weight));
-                let fresh = RegionLoadHistory {
-                    region: region.region,
-                    next,
-                    node: region.node,
-                    heat,
-                    peak: heat,
-                    changed: now,
-                };
-                let old = self.get(region.region).copied();
+            for fresh in fresh_histories(keyspace, now) {
+                let RegionLoadHistory { region, next, node, heat, .. } = fresh;
+                let at = self.known.get(..sorted).and_then(|known| position(known, region));
+                let old = at.and_then(|at| self.known.get(at)).copied();
                 let known = match old {
                     Some(old) if old.next == next => {
                         let heat = scaled(old.heat, load_stays, MILLION).saturating_add(scaled(
@@ -134,41 +139,36 @@ impl ShardingHistory {
                     None => {
                         let halved = parent.and_then(|parent| self.halved.get_mut(&parent.region));
                         if let Some(halved) = halved {
-                            halved.child.get_or_insert(region.region);
+                            halved.child.get_or_insert(region);
                         }
                         if let Some(parent) = parent {
-                            self.sizes.record_child(parent.region, region.region);
+                            self.sizes.record_child(parent.region, region);
                         }
                         RegionLoadHistory { changed: parent.map_or(now, |parent| parent.changed), ..fresh }
                     }
                 };
-                self.observe_move(&known, old.is_some_and(|old| old.node != region.node), now);
+                self.observe_move(&known, old.is_some_and(|old| old.node != node), now);
                 parent = old.is_none_or(|old| old.next != next).then_some(known);
-                seen.push(known);
+                match at.and_then(|at| self.known.get_mut(at).zip(is_in_view.get_mut(at))) {
+                    Some((entry, is_in_view)) => (*entry, *is_in_view) = (known, true),
+                    None => self.known.push(known),
+                }
             }
         }
-        self.known.clone_from(&seen);
+        let mut is_in_view = is_in_view.into_iter();
+        self.known.retain(|_| is_in_view.next().unwrap_or(true));
         self.known.sort_unstable_by_key(|known| known.region);
         self.sizes.observe(keyspaces, now);
         self.expire_entries(now);
-        seen
     }
 
-    /// Returns each region's history as of the last round, in the order of the view. A region whose range has
+    /// Returns the history of a keyspace's regions as of the last round, in key order. A region whose range has
     /// changed since then has its current load.
-    pub fn recall(&self, keyspaces: &[Keyspace], now: BootTime) -> Vec<RegionLoadHistory> {
-        let mut known = Vec::new();
-        for keyspace in keyspaces {
-            let nexts = keyspace.regions.iter().skip(1).map(|next| next.region).chain([NO_SUCCESSOR]);
-            for (region, next) in keyspace.regions.iter().zip(nexts) {
-                let (node, heat) = (region.node, region.load.saturating_mul(u64::from(keyspace.weight)));
-                let fresh =
-                    RegionLoadHistory { region: region.region, next, node, heat, peak: heat, changed: now };
-                let old = self.get(region.region).filter(|old| old.next == next);
-                known.push(old.map_or(fresh, |old| RegionLoadHistory { node, ..*old }));
-            }
-        }
-        known
+    pub fn recall(&self, keyspace: &Keyspace, now: BootTime) -> impl Iterator<Item = RegionLoadHistory> {
+        fresh_histories(keyspace, now).map(|fresh| {
+            let old = self.get(fresh.region).filter(|old| old.next == fresh.next);
+            old.map_or(fresh, |old| RegionLoadHistory { node: fresh.node, ..*old })
+        })
     }
 
     /// Records a move by the planner or an operator, and counts a planned move that did not happen.
@@ -192,8 +192,7 @@ impl ShardingHistory {
     }
 
     fn get(&self, region: RegionId) -> Option<&RegionLoadHistory> {
-        let at = self.known.binary_search_by_key(&region, |known| known.region).ok()?;
-        self.known.get(at)
+        self.known.get(position(&self.known, region)?)
     }
 
     /// Returns and resets the number of planned moves that did not happen.
@@ -210,8 +209,7 @@ impl ShardingHistory {
             Step::Split { region } => {
                 let bytes = if let Trigger::Large { bytes, .. } = planned.why { Some(bytes) } else { None };
                 self.sizes.begin(region, bytes, now);
-                let at = self.known.binary_search_by_key(&region, |known| known.region);
-                if let Some(known) = at.ok().and_then(|at| self.known.get_mut(at)) {
+                if let Some(known) = position(&self.known, region).and_then(|at| self.known.get_mut(at)) {
                     known.changed = now;
                 }
             }
@@ -274,6 +272,11 @@ impl ShardingHistory {
     pub fn cooldown_end(&self, region: RegionId) -> Option<BootTime> {
         self.moved.get(&region).map(|moved| moved.at + MOVE_COOLDOWN)
     }
+}
+
+/// Returns the index of a region in histories that are sorted by region id.
+fn position(sorted: &[RegionLoadHistory], region: RegionId) -> Option<usize> {
+    sorted.binary_search_by_key(&region, |known| known.region).ok()
 }
 
 /// Returns the decay factor 2^(-elapsed / half_life), in millionths. Between whole half-lives it is

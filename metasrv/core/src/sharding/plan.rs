@@ -77,32 +77,27 @@ pub struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    /// Prepares a round for `view`. `known` has the history of the view's regions, in the same order.
+    /// Prepares a round for `view`.
     pub fn new(
         view: &View<'a>,
         constraints: &'a Constraints,
         memory: &'a mut ShardingHistory,
-        known: Vec<RegionLoadHistory>,
         room: Allowance,
         progress: Progress,
         now: BootTime,
     ) -> Plan<'a> {
         let places: BTreeMap<NodeId, usize> =
             view.datanodes.iter().enumerate().map(|(place, datanode)| (datanode.node, place)).collect();
-        let regions = view.keyspaces.iter().enumerate().flat_map(|(index, keyspace)| {
-            keyspace.regions.iter().map(move |region| (index, keyspace, region))
-        });
-        let spots: Vec<RegionEntry<'a>> = regions
-            .zip(known)
-            .map(|((keyspace_index, keyspace, region), known)| RegionEntry {
-                keyspace,
-                keyspace_index,
-                region,
-                history: known,
-                node: places.get(&region.node).copied(),
-                is_planned: false,
-            })
-            .collect();
+        let mut spots =
+            Vec::with_capacity(view.keyspaces.iter().map(|keyspace| keyspace.regions.len()).sum());
+        for (keyspace_index, keyspace) in view.keyspaces.iter().enumerate() {
+            spots.extend(keyspace.regions.iter().zip(memory.recall(keyspace, now)).map(
+                |(region, history)| {
+                    let node = places.get(&region.node).copied();
+                    RegionEntry { keyspace, keyspace_index, region, history, node, is_planned: false }
+                },
+            ));
+        }
         let nodes = compute_node_loads(
             view.datanodes,
             spots.iter().filter_map(|spot| Some((spot.node?, spot.history.heat))),

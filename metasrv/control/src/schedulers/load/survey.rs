@@ -5,12 +5,14 @@
 //! in a keyspace.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId, Role};
 use metasrv_core::placement::{Candidate, Reach};
 use metasrv_core::sharding::{Auto, Constraints, Datanode, Failures, Keyspace, Region, View};
 use metasrv_proto::admin::AutoSharding;
 use metasrv_proto::key::PackedRange;
+use metasrv_store::schema::region::{Region as StoredRegion, RouteAttributes};
 
 use crate::context::view::REGIONS_PER_LOCK;
 use crate::schedulers::balance::Members;
@@ -20,21 +22,38 @@ use metasrv_leader::{KnownKeyspace, Leader, Node, RangeRegion};
 /// Maximum number of walks while concurrent route changes leave gaps.
 const MAX_WALKS: usize = 3;
 
+/// The route of a region at the time of the walk.
+#[derive(Clone)]
+struct SurveyedRoute {
+    epoch: Epoch,
+    /// Holds the key range. Shared with the node table, because a copy would take four times the memory.
+    attributes: Arc<RouteAttributes>,
+}
+
+impl SurveyedRoute {
+    fn start(&self) -> &[u8] {
+        self.attributes.range.as_ref().map_or(&[], PackedRange::start)
+    }
+
+    fn end(&self) -> &[u8] {
+        self.attributes.range.as_ref().map_or(&[], PackedRange::end)
+    }
+}
+
 /// A region of a keyspace that has sharding by load enabled.
 struct SurveyedRegion {
-    keyspace: u64,
     /// The first eight bytes of the region's first key. Most comparisons in the sort need only this number.
     key_prefix: u64,
-    range: PackedRange,
-    epoch: Epoch,
+    route: SurveyedRoute,
     region: Region,
 }
 
 /// The regions and loads of one cluster.
-#[derive(Default)]
 pub struct ClusterSurvey {
-    /// The surveyed regions, sorted by keyspace and first key.
-    regions: Vec<SurveyedRegion>,
+    /// The keyspaces that have sharding by load enabled and regions in the cluster, sorted by id.
+    keyspaces: Vec<Keyspace>,
+    /// The route of each region in `keyspaces`, at the same two indexes.
+    routes: Vec<Vec<SurveyedRoute>>,
     /// Load of each datanode that sharding does not manage, in units per second.
     other_load: BTreeMap<NodeId, u64>,
 }
@@ -53,41 +72,68 @@ fn served_keyspaces(
 
 /// Reads the regions of all clusters. Repeats the walk if a route change has left a gap in a keyspace.
 pub fn survey_all(view: &ClusterView) -> BTreeMap<ClusterId, ClusterSurvey> {
-    let mut surveys = BTreeMap::new();
-    for _ in 0..MAX_WALKS {
-        surveys = survey_once(&view.leader, &view.keyspaces, &view.claimed);
-        if surveys.values().all(|survey| is_contiguous(&survey.regions)) {
-            break;
-        }
+    let mut datanodes: BTreeMap<ClusterId, Vec<NodeKey>> = BTreeMap::new();
+    for entry in view.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode) {
+        datanodes.entry(entry.key().cluster).or_default().push(*entry.key());
     }
-    // A region that is being moved counts on its target.
-    for (id, cluster) in view.clusters.iter().filter(|(_, cluster)| !cluster.transfers.is_empty()) {
-        for SurveyedRegion { region, .. } in
-            surveys.get_mut(id).into_iter().flat_map(|survey| &mut survey.regions)
-        {
-            region.node = cluster.transfers.get(&region.region).copied().unwrap_or(region.node);
+    let survey_cluster = |(id, nodes): (ClusterId, Vec<NodeKey>)| {
+        let contiguous = (1..MAX_WALKS).map(|_| survey_once(view, &nodes)).find(ClusterSurvey::is_contiguous);
+        let mut survey = contiguous.unwrap_or_else(|| survey_once(view, &nodes));
+        // A region that is being moved counts on its target.
+        if let Some(cluster) = view.clusters.get(&id).filter(|cluster| !cluster.transfers.is_empty()) {
+            for region in survey.keyspaces.iter_mut().flat_map(|keyspace| &mut keyspace.regions) {
+                region.node = cluster.transfers.get(&region.region).copied().unwrap_or(region.node);
+            }
         }
-    }
-    surveys
+        (id, survey)
+    };
+    datanodes.into_iter().map(survey_cluster).collect()
 }
 
 impl ClusterSurvey {
     /// Returns the ids of the keyspaces that have regions in the cluster.
     pub fn keyspaces(&self) -> impl Iterator<Item = u64> {
-        self.regions
-            .chunk_by(|a, b| a.keyspace == b.keyspace)
-            .filter_map(|regions| Some(regions.first()?.keyspace))
+        self.keyspaces.iter().map(|keyspace| keyspace.id)
     }
 
     /// Returns a region with the range and the epoch that the survey found.
     pub fn range_region(&self, cluster: ClusterId, region: RegionId) -> Option<RangeRegion> {
-        let found = self.regions.iter().find(|found| found.region.region == region)?;
+        let keyspaces = self.keyspaces.iter().zip(&self.routes);
+        let mut regions = keyspaces.flat_map(|(keyspace, routes)| keyspace.regions.iter().zip(routes));
+        let (found, route) = regions.find(|(found, _)| found.region == region)?;
         Some(RangeRegion {
-            node: NodeKey::datanode(cluster, found.region.node),
+            node: NodeKey::datanode(cluster, found.node),
             region,
-            epoch: found.epoch,
-            range: found.range.unpack(),
+            epoch: route.epoch,
+            range: route.attributes.range.as_ref()?.unpack(),
         })
+    }
+
+    /// Returns whether each region ends where the next region of its keyspace begins.
+    fn is_contiguous(&self) -> bool {
+        let mut pairs = self.routes.iter().flat_map(|routes| routes.iter().zip(routes.iter().skip(1)));
+        pairs.all(|(left, right)| left.end() == right.start())
+    }
+
+    /// Adds a keyspace, whose regions may be in any order.
+    fn add_keyspace(&mut self, id: u64, known: &KnownKeyspace, mut surveyed: Vec<SurveyedRegion>) {
+        surveyed.sort_unstable_by(|a, b| {
+            let by_start = a.key_prefix.cmp(&b.key_prefix).then_with(|| a.route.start().cmp(b.route.start()));
+            by_start.then_with(|| b.route.epoch.cmp(&a.route.epoch))
+        });
+        // A region that moved during the walk may appear twice. Keep the entry with the higher epoch.
+        surveyed.dedup_by_key(|entry| entry.region.region);
+        self.routes.push(surveyed.iter().map(|entry| entry.route.clone()).collect());
+        let settings = &known.settings;
+        self.keyspaces.push(Keyspace {
+            id,
+            auto: if settings.auto() == AutoSharding::On { Auto::On } else { Auto::Advise },
+            weight: settings.weight,
+            max_bytes: settings.max_bytes,
+            zones: settings.zones.clone(),
+            // `collect` reuses the allocation of `surveyed`.
+            regions: surveyed.into_iter().map(|entry| entry.region).collect(),
+        });
     }
 
     /// Builds the input of the sharding rules, and passes it to `run`.
@@ -116,93 +162,91 @@ impl ClusterSurvey {
             other_load: self.other_load.get(&candidate.node).copied().unwrap_or(0),
         });
         let datanodes: Vec<Datanode<'_>> = datanodes.collect();
-        let to_keyspace = |spots: &[SurveyedRegion]| {
-            let id = spots.first()?.keyspace;
-            let settings = &known.get(&id)?.settings;
-            let auto = if settings.auto() == AutoSharding::On { Auto::On } else { Auto::Advise };
-            let regions = spots.iter().map(|entry| entry.region).collect();
-            Some(Keyspace {
-                id,
-                auto,
-                weight: settings.weight,
-                max_bytes: settings.max_bytes,
-                zones: settings.zones.clone(),
-                regions,
-            })
-        };
-        let keyspaces: Vec<Keyspace> =
-            self.regions.chunk_by(|a, b| a.keyspace == b.keyspace).filter_map(to_keyspace).collect();
-        run(&View { datanodes: &datanodes, keyspaces: &keyspaces, still }, &constraints)
+        run(&View { datanodes: &datanodes, keyspaces: &self.keyspaces, still }, &constraints)
     }
 }
 
-/// Walks all datanodes once, and returns the surveyed regions of each cluster in key order.
-fn survey_once(
-    leader: &Leader,
-    keyspaces: &BTreeMap<u64, KnownKeyspace>,
-    claimed: &BTreeSet<RegionId>,
-) -> BTreeMap<ClusterId, ClusterSurvey> {
-    let mut surveys: BTreeMap<ClusterId, ClusterSurvey> = BTreeMap::new();
-    let nodes: Vec<NodeKey> = leader.nodes().iter().map(|entry| *entry.key()).collect();
-    for node in nodes.into_iter().filter(|node| node.role == Role::Datanode) {
-        survey_node(leader, node, keyspaces, claimed, surveys.entry(node.cluster).or_default());
+/// Surveys the datanodes of one cluster.
+fn survey_once(view: &ClusterView, nodes: &[NodeKey]) -> ClusterSurvey {
+    let mut regions = allocate_by_keyspace(view, nodes);
+    let other_load = nodes.iter().map(|node| (node.id, survey_node(view, node, &mut regions))).collect();
+    let mut survey = ClusterSurvey { keyspaces: Vec::new(), routes: Vec::new(), other_load };
+    for (id, surveyed) in regions.into_iter().filter(|(_, surveyed)| !surveyed.is_empty()) {
+        if let Some(known) = view.keyspaces.get(&id) {
+            survey.add_keyspace(id, known, surveyed);
+        }
     }
-    for ClusterSurvey { regions: spots, .. } in surveys.values_mut() {
-        spots.sort_unstable_by(|a, b| {
-            let by_number = (a.keyspace, a.key_prefix).cmp(&(b.keyspace, b.key_prefix));
-            by_number.then_with(|| a.range.start().cmp(b.range.start())).then_with(|| b.epoch.cmp(&a.epoch))
+    survey
+}
+
+/// Returns an empty list for each keyspace that has sharding by load enabled, with room for its regions. A list
+/// that grew by doubling would briefly take twice the memory.
+fn allocate_by_keyspace(view: &ClusterView, nodes: &[NodeKey]) -> BTreeMap<u64, Vec<SurveyedRegion>> {
+    let enabled = view.keyspaces.iter().filter(|(_, known)| known.settings.auto() != AutoSharding::Off);
+    let mut counts: BTreeMap<u64, usize> = enabled.map(|(id, _)| (*id, 0)).collect();
+    for node in nodes {
+        for_each_range(&view.leader, node, |_, _, _, range| {
+            counts.entry(range.keyspace_id()).and_modify(|count| *count += 1);
         });
-        // A region that moved during the walk may appear twice. Keep the entry with the higher epoch.
-        spots.dedup_by_key(|entry| entry.region.region);
     }
-    surveys
+    counts.into_iter().map(|(id, count)| (id, Vec::with_capacity(count))).collect()
 }
 
+/// Adds a datanode's regions to the lists of their keyspaces. Returns the load of its other regions.
 fn survey_node(
+    view: &ClusterView,
+    node: &NodeKey,
+    by_keyspace: &mut BTreeMap<u64, Vec<SurveyedRegion>>,
+) -> u64 {
+    let leader = &view.leader;
+    let mut with_keys = 0_usize;
+    let mut other_load = leader.nodes().get(node).map_or(0, |entry| entry.loads.others());
+    for_each_range(leader, node, |entry, id, region, range| {
+        with_keys = with_keys.saturating_add(1);
+        let load = entry.loads.get(id);
+        let Some(surveyed) = by_keyspace.get_mut(&range.keyspace_id()) else {
+            other_load = other_load.saturating_add(load.units);
+            return;
+        };
+        surveyed.push(SurveyedRegion {
+            key_prefix: key_prefix(range.start()),
+            route: SurveyedRoute { epoch: region.epoch, attributes: Arc::clone(&region.attributes) },
+            region: Region {
+                region: id,
+                node: node.id,
+                load: load.units,
+                bytes: load.bytes,
+                bound_is_kept: region.attributes.bound_is_kept,
+                is_at_work: view.claimed.contains(&id),
+            },
+        });
+    });
+    let is_stale = leader.nodes().get(node).is_some_and(|entry| entry.loads.len() > with_keys);
+    if is_stale && let Some(mut entry) = leader.nodes().get_mut(node) {
+        let Node { regions, loads, .. } = &mut **entry;
+        loads.retain(|region| regions.contains_key(region));
+    }
+    other_load
+}
+
+/// Calls `visit` for each region of a datanode that has a key range.
+fn for_each_range(
     leader: &Leader,
-    node: NodeKey,
-    keyspaces: &BTreeMap<u64, KnownKeyspace>,
-    claimed: &BTreeSet<RegionId>,
-    survey: &mut ClusterSurvey,
+    node: &NodeKey,
+    mut visit: impl FnMut(&Node, RegionId, &StoredRegion, &PackedRange),
 ) {
-    let (mut after, mut with_keys) = (None, 0_usize);
-    let mut others = leader.nodes().get(&node).map_or(0, |entry| entry.loads.others());
-    while let Some(entry) = leader.nodes().get(&node) {
+    let mut after = None;
+    while let Some(entry) = leader.nodes().get(node) {
         let mut walked = 0_usize;
         for (id, region) in entry.regions.iter_after(after).take(REGIONS_PER_LOCK) {
             (after, walked) = (Some(*id), walked.saturating_add(1));
-            let Some(range) = &region.attributes.range else { continue };
-            with_keys = with_keys.saturating_add(1);
-            let load = entry.loads.get(*id);
-            let takes_part = |known: &&KnownKeyspace| known.settings.auto() != AutoSharding::Off;
-            if keyspaces.get(&range.keyspace_id()).filter(takes_part).is_none() {
-                others = others.saturating_add(load.units);
-                continue;
+            if let Some(range) = region.range() {
+                visit(&entry, *id, region, range);
             }
-            survey.regions.push(SurveyedRegion {
-                keyspace: range.keyspace_id(),
-                key_prefix: key_prefix(range.start()),
-                range: range.clone(),
-                epoch: region.epoch,
-                region: Region {
-                    region: *id,
-                    node: node.id,
-                    load: load.units,
-                    bytes: load.bytes,
-                    bound_is_kept: region.attributes.bound_is_kept,
-                    is_at_work: claimed.contains(id),
-                },
-            });
         }
         if walked < REGIONS_PER_LOCK {
             break;
         }
-    }
-    survey.other_load.insert(node.id, others);
-    let is_stale = leader.nodes().get(&node).is_some_and(|entry| entry.loads.len() > with_keys);
-    if is_stale && let Some(mut entry) = leader.nodes().get_mut(&node) {
-        let Node { regions, loads, .. } = &mut **entry;
-        loads.retain(|region| regions.contains_key(region));
     }
 }
 
@@ -211,12 +255,4 @@ fn key_prefix(key: &[u8]) -> u64 {
     let mut bytes = [0_u8; 8];
     bytes.iter_mut().zip(key).for_each(|(to, from)| *to = *from);
     u64::from_be_bytes(bytes)
-}
-
-/// Returns whether each region ends where the next region of its keyspace begins.
-fn is_contiguous(spots: &[SurveyedRegion]) -> bool {
-    spots.windows(2).all(|pair| match pair {
-        [a, b] => a.keyspace != b.keyspace || a.range.end() == b.range.start(),
-        _ => true,
-    })
 }
