@@ -301,7 +301,7 @@ kinds! {
     EtcdGrowing = "etcd_growing" Warning
         "etcd grows without compaction"
         "Restart etcd with --auto-compaction-retention=5m. If only metasrv uses this etcd, you can instead restart \
-         the replicas with --etcd-compaction on (docs/deploy/etcd.md, Settings).";
+         the replicas with --etcd-compaction=on (docs/deploy/etcd.md, Settings).";
 }
 
 impl Kind {
