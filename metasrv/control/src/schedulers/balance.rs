@@ -110,6 +110,11 @@ impl BalanceScheduler {
             (state.pending, state.warning, state.settled) = (0, None, None);
             return;
         }
+        // No datanode takes part at the start of a term, so the plan would be empty.
+        if !members.by_node.values().any(|member| member.takes_part) {
+            *state = ClusterBalance::default();
+            return;
+        }
         let inputs = PlanInputs {
             mode: view.balance_mode,
             candidates: cluster.candidates.clone(),
