@@ -13,6 +13,8 @@ use metasrv_tests::space::{self, PUT_BYTES, QUOTA, etcd_metric};
 use metasrv_tests::wait::{eventually, within};
 
 const LIMIT: Duration = Duration::from_secs(100);
+/// Time limit for the load. A debug build on a slow host needs 100 s to put twice the quota.
+const LOAD_LIMIT: Duration = Duration::from_secs(270);
 const NODES: u64 = 20;
 const REGIONS: u64 = 50;
 const USED_BYTES: &str = "etcd_mvcc_db_total_size_in_use_in_bytes";
@@ -37,7 +39,7 @@ async fn start(compaction: &str) -> (Cluster, Vec<NodeClient>) {
 
 /// Sends heartbeats until a metric of etcd has reached this share of the quota.
 async fn load_until(cluster: &Cluster, nodes: &mut [NodeClient], metric: &str, share: f64) {
-    within(LIMIT, "etcd has received enough", async {
+    within(LOAD_LIMIT, "etcd has received enough", async {
         while etcd_metric(cluster.etcd.as_ref().unwrap(), metric).await < quota() * share {
             // Ten heartbeats make one batch of statistics.
             for _ in 0..10 {
@@ -64,7 +66,7 @@ async fn growth_without_compaction_is_reported_early() {
         eventually(LIMIT, &format!("{command} warns"), async || {
             let shown = metactl::on(&cluster, command).await.data;
             let words = shown.split_whitespace().collect::<Vec<_>>().join(" ");
-            let parts = ["will be full in about", "of its quota of 4 MiB", "--etcd-compaction on"];
+            let parts = ["will be full in about", "of its quota of 4 MiB", "--etcd-compaction=on"];
             if parts.iter().all(|part| words.contains(part)) { Ok(()) } else { Err(shown) }
         })
         .await;
