@@ -548,3 +548,16 @@ fn a_region_moves_only_to_a_datanode_that_serves_its_keyspace() {
         "{steps:?}"
     );
 }
+
+#[test]
+fn the_history_forgets_a_region_that_has_left_the_view() {
+    let at = |minutes: u32| BootTime::ZERO + MINUTE * minutes;
+    let with_ids = |ids: &[u64]| keyspace(ids.iter().map(|id| region(*id, 0, 10)));
+    let mut history = ShardingHistory::default();
+    history.observe(&[with_ids(&[5, 3, 9])], at(1));
+    history.observe(&[with_ids(&[1, 3, 9])], at(2));
+    // A region without a history counts as changed at the time of the call.
+    let changed = |ids| history.recall(&with_ids(ids), at(3)).map(|it| it.changed).collect::<Vec<_>>();
+    assert_eq!(changed(&[1, 3, 9]), [at(2), at(1), at(1)]);
+    assert_eq!(changed(&[5, 3, 9]), [at(3), at(1), at(1)]);
+}
