@@ -32,7 +32,9 @@ SKIP := sh tools/skip.sh
 include tools/proof.mk tools/upgrade.mk
 
 .PHONY: help build run check reference docs package crates dashboard-picture bench scale chaos mutants coverage \
-	test test-all test-deep test-rest quick-tests build-rest rest-tests other-tests doc-tests deep-tools tools-programs tools-tests \
+	test test-all test-deep test-rest quick-tests build-rest rest-tests other-tests doc-tests \
+	deep-tools deep-tools-tests deep-tools-machines deep-tools-install tools-tests \
+	tools-tests-programs tools-machines-programs tools-install-programs \
 	test-manual test-install test-machines test-current-etcd test-export test-compose debug-compose test-kubernetes test-package \
 	lint lint-format lint-clippy lint-small-datanode lint-python lint-page fmt fmt-page \
 	etcd current-etcd postgres chromium nginx curl lint-tools page-tools zookeeper deploy-tools helm s3 python-example promtool mdbook
@@ -132,10 +134,22 @@ doc-tests:
 	@$(TESTS) plain --workspace --doc
 
 deep-tools:
-	@$(PARTS) tools-tests test-machines test-install test-export lint-small-datanode
+	@$(PARTS) deep-tools-tests deep-tools-machines deep-tools-install
 
-# Compiles ahead of `make test-install`.
-tools-programs:
+# The parts of `tools`, for .ci/run.
+deep-tools-tests:
+	@$(PARTS) tools-tests
+
+deep-tools-machines:
+	@$(PARTS) test-machines test-export lint-small-datanode
+
+deep-tools-install:
+	@$(PARTS) test-install
+
+# Only `make test-install` can compile ahead, because it has a target directory of its own.
+tools-tests-programs tools-machines-programs:
+
+tools-install-programs:
 	python3 tests/manual/install.py --build-only
 
 tools-tests: etcd postgres chromium s3

@@ -3,7 +3,7 @@
 PROOF_PARTS := model seeds interruptions mutations unit-mutations
 
 .PHONY: proof-programs sim interruptions model sharding mutations mutations-of-model mutations-of-sim mutations-of-tests \
-	deep-proof $(foreach part,$(PROOF_PARTS),deep-proof-$(part) proof-$(part)-programs)
+	deep-proof $(PROOF_PARTS:%=deep-proof-%) proof-model-programs proof-unit-mutations-programs
 
 # Number of seeds in `make sim`.
 SEEDS ?= 200
@@ -48,12 +48,9 @@ mutations-of-tests: proof-programs
 # The deep suite `proof`. It ignores SEEDS, SEED and ARGS, so that it always checks everything.
 deep-proof: proof-programs $(PROOF_PARTS:%=deep-proof-%)
 
-# CI runs one of these parts at a time, because the whole suite would exceed its time limit. Each compiles only its own programs.
+# The parts that .ci/run selects from compile only their own programs.
 proof-model-programs:
 	$(STAGE) 'proof: build the model' $(BUILD_PROOF) --bin model
-
-proof-seeds-programs proof-interruptions-programs proof-mutations-programs:
-	$(STAGE) 'proof: build the simulation' $(BUILD_PROOF) --bin sim --bin interruptions --bin object-interruptions
 
 proof-unit-mutations-programs:
 	$(STAGE) 'proof: build the unit tests' $(UNIT_MUTATIONS) --build-only
@@ -61,14 +58,14 @@ proof-unit-mutations-programs:
 deep-proof-model: proof-model-programs
 	$(STAGE) 'proof: model and its mutations' $(PROOF)/model
 
-deep-proof-seeds: proof-seeds-programs
+deep-proof-seeds: proof-programs
 	$(STAGE) 'proof: 200 seeds' $(PROOF)/sim --seeds 200
 
-deep-proof-interruptions: proof-interruptions-programs
+deep-proof-interruptions: proof-programs
 	$(STAGE) 'proof: interruptions in a directory' $(PROOF)/interruptions
 	$(STAGE) 'proof: interruptions on a bucket' $(PROOF)/object-interruptions
 
-deep-proof-mutations: proof-mutations-programs
+deep-proof-mutations: proof-programs
 	$(STAGE) 'proof: mutations of the simulation' $(PROOF)/sim --mutations --seeds $(BUDGET)
 	$(STAGE) 'proof: mutations of the interruption test' $(PROOF)/interruptions --mutations
 

@@ -25,3 +25,10 @@ test-upgrade: etcd
 	done
 
 deep-upgrade: test-upgrade
+
+# The part of one commit, for .ci/run.
+deep-upgrade-%:
+	@$(MAKE) test-upgrade BASE=$*
+
+upgrade-%-programs:
+	@$(MAKE) upgrade-programs BASE=$*

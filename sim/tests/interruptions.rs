@@ -1,6 +1,7 @@
 //! Runs the interruption test on both shipped storages. Each failure is printed with the command that repeats it.
 //!
-//! The module `sampled` runs every seventh case, and the hash of the sources picks the first. `make interruptions` runs all cases.
+//! The module `sampled` runs every seventh case, and the hash of the sources picks the first. `METASRV_INTERRUPT_EVERY` sets
+//! another distance. `make interruptions` runs all cases.
 
 // A test fails by panicking.
 #![allow(clippy::unwrap_used, clippy::panic)]
@@ -38,29 +39,34 @@ fn every_rule_has_a_mutation_and_the_page_lists_it() {
 mod sampled {
     use super::{interruptions, run};
 
+    /// Returns the distance between two sampled cases.
+    fn every() -> String {
+        std::env::var("METASRV_INTERRUPT_EVERY").unwrap_or_else(|_| "7".to_owned())
+    }
+
     #[test]
     fn an_interrupted_split_loses_nothing() {
-        interruptions(&["--only", "split", "--every", "7"]);
+        interruptions(&["--only", "split", "--every", &every()]);
     }
 
     #[test]
     fn an_interrupted_merge_loses_nothing() {
-        interruptions(&["--only", "merge", "--every", "7"]);
+        interruptions(&["--only", "merge", "--every", &every()]);
     }
 
     #[test]
     fn an_interrupted_migration_loses_nothing() {
-        interruptions(&["--only", "migration", "--every", "7"]);
+        interruptions(&["--only", "migration", "--every", &every()]);
     }
 
     #[test]
     fn an_interrupted_recovery_loses_nothing() {
-        interruptions(&["--only", "recover", "--every", "7"]);
+        interruptions(&["--only", "recover", "--every", &every()]);
     }
 
     #[test]
     fn an_interrupted_change_on_a_bucket_loses_nothing() {
-        run(env!("CARGO_BIN_EXE_object-interruptions"), &["--every", "7"]);
+        run(env!("CARGO_BIN_EXE_object-interruptions"), &["--every", &every()]);
     }
 
     /// Goal: over many commits, the samples cover every case. Method: list the samples of all offsets, and the default sample.
