@@ -21,6 +21,22 @@ pub const LONG_WALK_REGIONS: usize = 20_000;
 /// Number of regions that a walk reads while it holds a datanode's lock, so that its heartbeats hardly wait.
 pub const REGIONS_PER_LOCK: usize = 4_096;
 
+/// Calls `visit` for each region of a datanode, in the order of their ids. Releases the datanode's lock after every
+/// [`REGIONS_PER_LOCK`] regions.
+pub fn for_each_region(leader: &Leader, node: &NodeKey, mut visit: impl FnMut(&Node, RegionId, &Region)) {
+    let mut after = None;
+    while let Some(entry) = leader.nodes().get(node) {
+        let mut walked = 0_usize;
+        for (id, region) in entry.regions.iter_after(after).take(REGIONS_PER_LOCK) {
+            (after, walked) = (Some(*id), walked.saturating_add(1));
+            visit(&entry, *id, region);
+        }
+        if walked < REGIONS_PER_LOCK {
+            break;
+        }
+    }
+}
+
 /// The properties of a region that placement and failover plans need, copied out of the node table.
 #[derive(PartialEq, Default)]
 pub struct RegionSnapshot {

@@ -22,7 +22,7 @@ use metasrv_core::time::BootTime;
 
 use crate::context::Context;
 use crate::context::tasks::Tasks;
-use crate::context::view::{self, LONG_WALK_REGIONS, REGIONS_PER_LOCK};
+use crate::context::view::{self, LONG_WALK_REGIONS};
 use metasrv_leader::{KnownKeyspace, Leader, no_candidate_reason};
 
 /// The interval between two audits, for each region. An audit takes about a thousandth of it.
@@ -140,24 +140,16 @@ impl RegionSample {
 /// Sorts the regions of a datanode into classes. The datanode is locked for one chunk at a time.
 fn classify_regions(leader: &Leader, node: &NodeKey) -> BTreeMap<AuditClass, RegionSample> {
     let mut classes: BTreeMap<AuditClass, RegionSample> = BTreeMap::new();
-    let mut after = None;
-    while let Some(entry) = leader.nodes().get(node) {
-        let mut walked = 0_usize;
-        for (id, region) in entry.regions.iter_after(after).take(REGIONS_PER_LOCK) {
-            (after, walked) = (Some(*id), walked.saturating_add(1));
-            let class = AuditClass {
-                keyspace: region.range().map(|range| range.keyspace_id()),
-                group: region.group().cloned(),
-                storage: Arc::clone(region.attributes.storage.as_ref().unwrap_or(&entry.storage)),
-            };
-            let regions = classes.entry(class).or_default();
-            regions.count = regions.count.saturating_add(1);
-            regions.lowest.extend((regions.count <= MAX_LISTED_REGIONS).then_some(*id));
-        }
-        if walked < REGIONS_PER_LOCK {
-            break;
-        }
-    }
+    view::for_each_region(leader, node, |entry, id, region| {
+        let class = AuditClass {
+            keyspace: region.range().map(|range| range.keyspace_id()),
+            group: region.group().cloned(),
+            storage: Arc::clone(region.attributes.storage.as_ref().unwrap_or(&entry.storage)),
+        };
+        let regions = classes.entry(class).or_default();
+        regions.count = regions.count.saturating_add(1);
+        regions.lowest.extend((regions.count <= MAX_LISTED_REGIONS).then_some(id));
+    });
     classes
 }
 

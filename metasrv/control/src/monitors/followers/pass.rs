@@ -14,7 +14,7 @@ use metasrv_proto::admin::RegionTarget;
 
 use super::Inputs;
 use super::instructions::Difference;
-use crate::context::view::REGIONS_PER_LOCK;
+use crate::context::view::for_each_region;
 use metasrv_leader::{Leader, Placement, PlacementChange};
 
 /// Maximum number of lists that one pass changes in each cluster, and of unrouted lists that it deletes.
@@ -114,33 +114,25 @@ fn collect_routes(
     routes: &mut BTreeMap<RegionId, Route>,
     now: BootTime,
 ) {
-    let mut after = None;
-    while let Some(node) = leader.nodes().get(key) {
-        let is_leader_down = matches!(leader.contact(&node, now), Contact::Silent | Contact::Ended);
-        let mut walked = 0;
-        for (id, region) in node.regions.iter_after(after).take(REGIONS_PER_LOCK) {
-            (after, walked) = (Some(*id), walked + 1);
-            let keyspace = region.range().map(|range| range.keyspace_id());
-            let settings = keyspace.and_then(|id| inputs.keyspaces.get(&id)).map(|it| &it.settings);
-            let is_relevant = placements.contains_key(id) || settings.is_some_and(|it| it.followers > 0);
-            // A region that moves during the walk can appear twice.
-            if is_relevant && routes.get(id).is_none_or(|seen| seen.epoch < region.epoch) {
-                let route = Route {
-                    node: *key,
-                    epoch: region.epoch,
-                    storage: region.attributes.storage.clone().unwrap_or_else(|| Arc::clone(&node.storage)),
-                    group: region.group().cloned(),
-                    keyspace,
-                    target: node.follow_target(*id),
-                    is_leader_down: is_leader_down || node.failure(*id).is_some(),
-                };
-                routes.insert(*id, route);
-            }
+    for_each_region(leader, key, |node, id, region| {
+        let keyspace = region.range().map(|range| range.keyspace_id());
+        let settings = keyspace.and_then(|id| inputs.keyspaces.get(&id)).map(|it| &it.settings);
+        let is_relevant = placements.contains_key(&id) || settings.is_some_and(|it| it.followers > 0);
+        // A region that moves during the walk can appear twice.
+        if is_relevant && routes.get(&id).is_none_or(|seen| seen.epoch < region.epoch) {
+            let is_node_down = matches!(leader.contact(node, now), Contact::Silent | Contact::Ended);
+            let route = Route {
+                node: *key,
+                epoch: region.epoch,
+                storage: region.attributes.storage.clone().unwrap_or_else(|| Arc::clone(&node.storage)),
+                group: region.group().cloned(),
+                keyspace,
+                target: node.follow_target(id),
+                is_leader_down: is_node_down || node.failure(id).is_some(),
+            };
+            routes.insert(id, route);
         }
-        if walked < REGIONS_PER_LOCK {
-            break;
-        }
-    }
+    });
 }
 
 /// Returns the reports of a datanode, or `None` if it is not connected or does not support followers.

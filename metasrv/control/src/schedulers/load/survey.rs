@@ -14,7 +14,7 @@ use metasrv_proto::admin::AutoSharding;
 use metasrv_proto::key::PackedRange;
 use metasrv_store::schema::region::{Region as StoredRegion, RouteAttributes};
 
-use crate::context::view::REGIONS_PER_LOCK;
+use crate::context::view::for_each_region;
 use crate::schedulers::balance::Members;
 use crate::schedulers::scheduler::{ClusterState, ClusterView};
 use metasrv_leader::{KnownKeyspace, Leader, Node, RangeRegion};
@@ -235,19 +235,11 @@ fn for_each_range(
     node: &NodeKey,
     mut visit: impl FnMut(&Node, RegionId, &StoredRegion, &PackedRange),
 ) {
-    let mut after = None;
-    while let Some(entry) = leader.nodes().get(node) {
-        let mut walked = 0_usize;
-        for (id, region) in entry.regions.iter_after(after).take(REGIONS_PER_LOCK) {
-            (after, walked) = (Some(*id), walked.saturating_add(1));
-            if let Some(range) = region.range() {
-                visit(&entry, *id, region, range);
-            }
+    for_each_region(leader, node, |entry, id, region| {
+        if let Some(range) = region.range() {
+            visit(entry, id, region, range);
         }
-        if walked < REGIONS_PER_LOCK {
-            break;
-        }
-    }
+    });
 }
 
 /// Returns the first eight bytes of a key as a big-endian number, padded with zeros.
