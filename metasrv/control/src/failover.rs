@@ -214,8 +214,12 @@ impl Failover {
             return;
         }
         let verdict = cx.brake_decision(now);
-        let inputs = (gone, matches!(verdict, BrakeDecision::Paused { .. }));
-        let changed = self.last_inputs.as_ref() != Some(&inputs);
+        let is_paused = matches!(verdict, BrakeDecision::Paused { .. });
+        let inputs = (gone, is_paused);
+        // While failovers are paused, a plan only explains the wait, and it scans all datanodes. With more than one
+        // page of regions, neither the next page nor a returning datanode is a reason to plan early.
+        let is_explaining = is_paused && self.cursor.is_some() && matches!(self.last_inputs, Some((_, true)));
+        let changed = !is_explaining && self.last_inputs.as_ref() != Some(&inputs);
         if !changed && now < self.plan_at {
             return;
         }
@@ -254,7 +258,9 @@ impl Failover {
             clusters.entry(key.cluster).or_default().push(lost);
             if budget == 0 {
                 self.cursor = last;
-                self.plan_at = now;
+                if !matches!(verdict, BrakeDecision::Paused { .. }) {
+                    self.plan_at = now;
+                }
                 break;
             }
         }

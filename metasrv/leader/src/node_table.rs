@@ -249,7 +249,9 @@ impl NodeTable {
                 scheduling: SchedulingState::Schedulable,
                 ..Candidate::new(entry.key().id, entry.regions.len())
             });
-        let mut candidates: Vec<Candidate> = datanodes.collect();
+        // Growing by doubling would allocate several megabytes for each call in a large fleet.
+        let mut candidates = Vec::with_capacity(self.nodes.len());
+        candidates.extend(datanodes);
         candidates.sort_unstable_by_key(|candidate| candidate.node);
         candidates
     }

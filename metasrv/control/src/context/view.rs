@@ -100,6 +100,8 @@ impl RegionSnapshot {
 /// Returns the datanodes of a cluster as placement candidates, with their operator settings and pending
 /// transfers.
 pub fn candidates(cx: &Context, cluster: ClusterId, now: BootTime) -> Vec<Candidate> {
+    #[cfg(test)]
+    FLEET_SCANS.set(FLEET_SCANS.get() + 1);
     let mut candidates = cx.leader.nodes().candidates(cluster, now);
     for candidate in &mut candidates {
         let known = scheduling(cx, &NodeKey::datanode(cluster, candidate.node), now);
@@ -226,4 +228,6 @@ pub fn move_in_group(group: &mut Group, from: NodeId, to: NodeId) {
 thread_local! {
     /// Number of regions that [`count_groups`] has walked on this thread.
     pub static WALKED: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+    /// Number of calls of [`candidates`] on this thread.
+    pub static FLEET_SCANS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }

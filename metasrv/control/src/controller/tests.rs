@@ -1,5 +1,6 @@
 //! Tests of a leader together with its control loop, on a memory store in virtual time.
 
+mod brake;
 mod certificate;
 mod fleet;
 mod history;
