@@ -14,7 +14,7 @@ use metasrv_tls::incoming::{ListenerOptions, Unserved, UnservedCallback, incomin
 use tokio::sync::watch;
 
 use super::error::ServeError;
-use super::listener::{listen, max_connection_fd};
+use super::listener::{listen, max_connection_fd, paced};
 use super::process::ProcessContext;
 use super::serve_in;
 use super::store_wrapper::{PassThrough, StoreWrapper};
@@ -111,7 +111,7 @@ pub async fn serve_with_wrapper(
         metrics,
         dialer,
         secure,
-        incoming,
+        incoming: paced(incoming),
         udp_socket,
         http,
         process,

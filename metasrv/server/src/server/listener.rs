@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::os::fd::RawFd;
 use std::time::Duration;
 
+use futures_util::{Stream, StreamExt as _};
 use rustix::io::fcntl_dupfd_cloexec;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpListener;
@@ -51,6 +52,24 @@ fn move_to_high_fd(listener: TcpListener) -> std::io::Result<TcpListener> {
         // The listener also works with its original descriptor.
         Err(_) => Ok(listener),
     }
+}
+
+/// Number of connections that the server takes before it waits for the runtime's queue to drain.
+const CONNECTIONS_PER_TURN: usize = 32;
+
+/// Yields the connections of `incoming` no faster than the runtime starts to serve them. The others wait in the
+/// kernel's backlog.
+///
+/// Without this, a fleet that connects at once queues seconds of work. The self-probes and the election's
+/// keep-alives wait behind that work, so the leader steps down, and the fleet overloads its successor.
+pub(super) fn paced<T>(incoming: impl Stream<Item = T>) -> impl Stream<Item = T> {
+    incoming.enumerate().then(|(taken, connection)| async move {
+        if taken.is_multiple_of(CONNECTIONS_PER_TURN) {
+            // A new task runs after those that are queued already. It fails only if the runtime shuts down.
+            let _ = tokio::spawn(async {}).await;
+        }
+        connection
+    })
 }
 
 /// Interval and timeout of the HTTP/2 pings that detect dead peers.
@@ -97,6 +116,8 @@ pub fn reflection()
 #[cfg(test)]
 mod tests {
     use std::os::fd::AsRawFd as _;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
 
     use tokio::net::TcpStream;
 
@@ -108,5 +129,19 @@ mod tests {
         let _here = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (there, _) = listener.accept().await.unwrap();
         assert!(listener.as_raw_fd() > there.as_raw_fd());
+    }
+
+    #[tokio::test]
+    async fn a_burst_of_connections_does_not_fill_the_run_queue() {
+        let queued = Arc::new(AtomicUsize::new(0));
+        let serve = |_| {
+            let queued = Arc::clone(&queued);
+            let ahead = queued.fetch_add(1, Ordering::Relaxed);
+            tokio::spawn(async move { queued.fetch_sub(1, Ordering::Relaxed) });
+            ahead
+        };
+        let ahead: Vec<usize> = paced(futures_util::stream::iter(0..10_000)).map(serve).collect().await;
+        assert_eq!(ahead.len(), 10_000);
+        assert_eq!(ahead.iter().max(), Some(&(CONNECTIONS_PER_TURN - 1)));
     }
 }
