@@ -10,7 +10,7 @@
 //! - it is among the few busiest keyspace regions whose load has changed by less than that threshold;
 //! - it is next in a rotation that lists every region once per full report interval;
 //! - the stream began with a digest alone, and the leader needs the region's statistics: it has load, or it
-//!   has data in a keyspace. These regions are spread over ten heartbeats.
+//!   has data in a keyspace. These regions follow within ten heartbeats.
 //!
 //! Each heartbeat that collects statistics carries their totals over all regions, so no load goes unreported.
 //!
@@ -39,6 +39,9 @@ const MAX_CHANGED_REGIONS: usize = 50;
 
 /// Number of heartbeats after a handshake without a list, within which the leader gets the statistics.
 const CATCH_UP_HEARTBEATS: usize = 10;
+
+/// Number of those heartbeats that bring none yet. A new leader needs that time for the handshakes of a large fleet.
+const QUIET_HEARTBEATS: usize = 4;
 
 /// Number of keyspace regions, the busiest, that one heartbeat lists for a change below [`MIN_UNITS_CHANGE`].
 /// metasrv then sees a small load begin and end without waiting for the rotation.
@@ -72,6 +75,7 @@ pub(crate) struct RegionReporter {
     /// has statistics for them.
     outdated: BTreeSet<RegionId>,
     /// Regions whose statistics the leader lacks since a handshake without a list, in one group per heartbeat.
+    /// The last group is sent first.
     unsent: Vec<Vec<RegionId>>,
     window: LoadWindow,
     /// Total size of all regions at the last collection, in bytes.
@@ -208,8 +212,10 @@ impl RegionReporter {
                 || (stat.approximate_bytes > 0 && is_in_keyspace(RegionId(stat.region_id)))
         };
         let needed: Vec<RegionId> = all.iter().filter(is_needed).map(|it| RegionId(it.region_id)).collect();
-        let per_heartbeat = needed.len().div_ceil(CATCH_UP_HEARTBEATS).max(MAX_CHANGED_REGIONS);
+        let per_heartbeat =
+            needed.len().div_ceil(CATCH_UP_HEARTBEATS - QUIET_HEARTBEATS).max(MAX_CHANGED_REGIONS);
         self.unsent = needed.chunks(per_heartbeat).map(<[RegionId]>::to_vec).collect();
+        self.unsent.resize(self.unsent.len().saturating_add(QUIET_HEARTBEATS), Vec::new());
         (Vec::new(), RegionSet { complete: false, ..set })
     }
 

@@ -43,6 +43,9 @@ pub const BUSY_READS: i64 = 24;
 /// Number of regions that the SDK lists in one heartbeat for their statistics.
 const STATS_PER_HEARTBEAT: u64 = 50;
 
+/// Number of heartbeats after a handshake without a list, before the SDK sends the statistics that the leader lacks.
+const QUIET_HEARTBEATS: u64 = 4;
+
 /// The capabilities that a node declares. The released SDKs have the first two.
 static CAPABILITIES: [Capability; 4] =
     [Capability::RegionSets, Capability::RenewalLane, Capability::DigestHandshake, Capability::LanePace];
@@ -276,10 +279,11 @@ impl Datanode {
 
     fn write_request(&mut self, sent_at: BootTime) {
         let count = self.regions.end - self.regions.start;
+        let unsent = if self.sequence > 1 + QUIET_HEARTBEATS { self.unsent } else { 0 };
         let changing = match self.sequence {
             1 => 0,
             _ if self.is_busy && (self.sequence - 1).is_multiple_of(self.stats_stride) => STATS_PER_HEARTBEAT,
-            _ => u64::from(self.changing.load(Ordering::Relaxed)).max(self.unsent.min(STATS_PER_HEARTBEAT)),
+            _ => u64::from(self.changing.load(Ordering::Relaxed)).max(unsent.min(STATS_PER_HEARTBEAT)),
         };
         let changing = changing.min(count);
         self.unsent = self.unsent.saturating_sub(changing);

@@ -260,7 +260,8 @@ async fn statistics_follow_a_handshake_without_a_list() {
     let (_, (listed, set)) = bench.keeper.digest_handshake();
     assert_eq!((listed.len(), set.complete, set.count, set.rcus), (0, false, 2_000, 1_000));
     let heartbeats: Vec<_> = (0..11).map(|_| bench.keeper.report(false, true).1.0).collect();
-    assert_eq!(heartbeats.iter().map(Vec::len).collect::<Vec<_>>(), [[100; 10].as_slice(), &[0]].concat());
+    let sizes: Vec<usize> = heartbeats.iter().map(Vec::len).collect();
+    assert_eq!(sizes, [0, 0, 0, 0, 165, 167, 167, 167, 167, 167, 0]);
     let regions: BTreeSet<u64> = heartbeats.iter().flatten().map(|stat| stat.region_id).collect();
     assert_eq!(regions, (2..=2_000).step_by(2).collect());
 }
