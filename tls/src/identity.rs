@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `spiffe://DOMAIN/metasrv/admin` | an operator |
 //! | `spiffe://DOMAIN/metasrv/operator/NAME` | an operator whose name is recorded in the event log |
-//! | `spiffe://DOMAIN/metasrv/viewer` | a user with read access to the web console |
+//! | `spiffe://DOMAIN/metasrv/viewer` | a user or program that may inspect the cluster, but not its data |
 //! | `spiffe://DOMAIN/metasrv/replica` | a replica of metasrv |
 //! | `spiffe://DOMAIN/metasrv/frontend` | a frontend |
 //! | `spiffe://DOMAIN/metasrv/datanode/CLUSTER/ID` | the datanode with this id; likewise `flownode` |
@@ -63,9 +63,20 @@ impl Identity {
         self.names.iter().find_map(|own| own.strip_prefix("operator/").filter(|name| !name.is_empty()))
     }
 
-    /// Returns whether the identity includes `viewer`, which grants read access to the web console.
+    /// Returns whether the identity includes `viewer`, which allows the calls that inspect a cluster.
     pub fn is_viewer(&self) -> bool {
         self.has("viewer")
+    }
+
+    /// Returns whether `viewer` is the only identity. A datanode must not let such a client read or change data.
+    pub fn is_only_viewer(&self) -> bool {
+        self.is_viewer() && self.names.iter().all(|own| own == "viewer")
+    }
+
+    /// Returns whether the holder is a datanode, with any id.
+    #[doc(hidden)]
+    pub fn is_datanode(&self) -> bool {
+        self.names.iter().any(|own| own.starts_with("datanode/"))
     }
 
     /// Returns whether the holder is a replica of metasrv.

@@ -46,6 +46,22 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 #[derive(Clone, Default, Debug)]
 pub struct Peer(pub Option<Arc<Identity>>);
 
+impl Peer {
+    /// Checks that the client may read and change a datanode's data.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED` if the client's only identity is `viewer`.
+    pub fn require_data_access(&self) -> Result<(), tonic::Status> {
+        if self.0.as_deref().is_some_and(Identity::is_only_viewer) {
+            return Err(tonic::Status::permission_denied(
+                "a viewer's certificate may not read or change data. For a certificate that may, run: \
+                 metactl cert issue NAME --role client",
+            ));
+        }
+        Ok(())
+    }
+}
+
 /// The reason for which an incoming connection was dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Unserved {

@@ -13,6 +13,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::port::wait_for_shutdown;
 use super::service::KeyValueService;
+use super::tls::require_data_access;
 
 /// Maximum number of concurrent puts per stream, and of outcomes buffered for the client. At this limit, the
 /// stream stops reading.
@@ -40,6 +41,7 @@ impl KeyValueStream for PutStreams {
         &self,
         request: Request<Streaming<StreamedPut>>,
     ) -> Result<Response<Self::PutStream>, Status> {
+        require_data_access(&request)?;
         let service = Arc::clone(&self.service);
         let puts = request.into_inner().take_until(wait_for_shutdown(self.closed.clone()));
         let (sender, mut outcomes) = mpsc::channel(MAX_IN_FLIGHT_PUTS);

@@ -18,6 +18,7 @@ use tonic::{Request, Response, Status};
 use super::backend::Backend;
 use super::content::ScannedPage;
 use super::metrics::{Metrics, Operation};
+use super::tls::require_data_access;
 use super::warm_up::WarmUpLimit;
 
 /// Maximum size of a gRPC request: the largest pair, plus headroom.
@@ -240,21 +241,25 @@ fn check_size(field: &str, bytes: &[u8], limit: usize) -> Result<(), Status> {
 #[tonic::async_trait]
 impl KeyValue for KeyValueService {
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+        require_data_access(&request)?;
         let Epoch(epoch) = self.write(request.into_inner()).await?;
         Ok(Response::new(PutResponse { epoch }))
     }
 
     async fn delete(&self, request: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
+        require_data_access(&request)?;
         let DeleteRequest { region_id, key } = request.into_inner();
         let Epoch(epoch) = self.measure(Operation::Delete, self.change(region_id, key, None)).await?;
         Ok(Response::new(DeleteResponse { epoch }))
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
+        require_data_access(&request)?;
         self.measure(Operation::Get, self.read_value(request)).await
     }
 
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
+        require_data_access(&request)?;
         self.measure(Operation::Scan, self.read_page(request)).await
     }
 

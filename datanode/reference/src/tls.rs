@@ -1,14 +1,15 @@
 //! TLS settings of the reference datanode, for its connections to metasrv and for its own port.
 //!
 //! If the node has a certificate, its port also uses TLS, and by default requires a client certificate from a
-//! trusted CA. The client's identity is not checked: this port stands in for an application's port, which
-//! would have its own rules.
+//! trusted CA. Every such client may read and change data, except a viewer.
 
 use std::path::PathBuf;
 use std::time::SystemTime;
 
 use metasrv_settings::{address, value};
+use metasrv_tls::incoming::Peer;
 use metasrv_tls::{CertificateUsage, ClientTls, Clients, ServerTls, TlsFiles};
+use tonic::{Request, Status};
 
 use super::flags::Reader;
 
@@ -17,6 +18,14 @@ const TLS_CLIENT_MODES: [&str; 3] = ["required", "none", "off"];
 
 /// The settings that name TLS files, in the order of [`TlsFiles::from_paths`].
 pub const TLS_FILE_SETTINGS: [&str; 3] = ["tls-ca", "tls-certificate", "tls-key"];
+
+/// Checks that the caller may read and change data.
+///
+/// # Errors
+/// `PERMISSION_DENIED` for a viewer.
+pub fn require_data_access<T>(request: &Request<T>) -> Result<(), Status> {
+    request.extensions().get::<Peer>().map_or(Ok(()), Peer::require_data_access)
+}
 
 /// The node identity that the certificate is expected to name.
 pub struct CertificateSubject<'a> {

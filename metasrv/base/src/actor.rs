@@ -14,6 +14,8 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use tower::Service;
 use tower_layer::Layer;
 
+use crate::authorization::Audience;
+
 /// The actor name for decisions that metasrv makes by itself.
 pub const METASRV: &str = "metasrv";
 
@@ -131,8 +133,8 @@ pub fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
     ACTOR.scope(Some(Actor::current()), work)
 }
 
-/// Middleware that sets the current actor while an operator's call is handled. `ActorService(())` is the
-/// layer.
+/// Middleware that sets the current actor while an operator's call is handled, and marks the request
+/// for authorization. `ActorService(())` is the layer.
 #[derive(Clone, Debug)]
 pub struct ActorService<S>(pub S);
 
@@ -156,6 +158,9 @@ impl<B, S: Service<Request<B>>> Service<Request<B>> for ActorService<S> {
     fn call(&mut self, mut request: Request<B>) -> Self::Future {
         if let Some(relayed) = ConsoleRelay::from_request(&request) {
             request.extensions_mut().insert(relayed);
+        }
+        if let Some(audience) = Audience::of_path(request.uri().path()) {
+            request.extensions_mut().insert(audience);
         }
         let is_operator = OPERATOR_SERVICES.iter().any(|service| request.uri().path().starts_with(service));
         ACTOR.scope(is_operator.then(|| Actor::from_request(&request)), self.0.call(request))

@@ -1,12 +1,12 @@
 //! Authorizes gRPC calls by the identity in the client's certificate.
 //!
-//! | service | allowed clients |
+//! | calls | allowed clients |
 //! | --- | --- |
 //! | `Heartbeat` stream | the node itself, by role, cluster and id; frontends; replicas, for probes |
 //! | `Supervisor` | the datanode whose process the report is about |
 //! | `Replica` | replicas |
-//! | `Admin`, `Operations`, `Inspection`; `Keyspaces` except `List` and `Locate` | operators; replicas, for calls that their consoles relay |
-//! | `Overview` | operators and replicas |
+//! | `Admin`, `Operations`, `Inspection`; `Keyspaces` except `List` and `Locate` | operators; replicas, for calls that their consoles relay; the method's [`Audience`] |
+//! | `Overview` | operators, viewers and replicas |
 //! | `AskLeader`, `Routes`, `Keyspaces.List` and `Locate`, health, reflection | any client with a certificate |
 //!
 //! If client certificates are not required, every call is allowed, as without TLS.
@@ -26,6 +26,64 @@ use crate::metrics::Metrics;
 
 /// Minimum interval between log lines about rejected clients.
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The operators' methods that change nothing.
+const READING_METHODS: [&str; 14] = [
+    "Admin/GetStatus",
+    "Admin/ListMembers",
+    "Admin/ListNodes",
+    "Admin/ListRegions",
+    "Inspection/InspectReplica",
+    "Inspection/ReadLog",
+    "Keyspaces/Advise",
+    "Operations/CheckStore",
+    "Operations/ExplainRegion",
+    "Operations/GetBalance",
+    "Operations/GetFailover",
+    "Operations/InspectStore",
+    "Operations/ListEvents",
+    "Operations/ListProcedures",
+];
+
+/// The methods for which the request decides whether they change something. Each one's handler must call
+/// [`Authorizer::require_operator_if`].
+const PREVIEWING_METHODS: [&str; 6] = [
+    "Operations/AcceptLoss",
+    "Operations/ConfirmRestore",
+    "Operations/DrainNode",
+    "Operations/Fencing",
+    "Operations/Rebalance",
+    "Operations/Recover",
+];
+
+/// The clients that may call an operators' method besides operators. A method that is not listed has none.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Audience {
+    /// Clients with the identity `viewer`.
+    Viewers,
+    /// Datanodes, whose certificate a backup on their machine uses.
+    Datanodes,
+}
+
+impl Audience {
+    /// Returns the audience of the gRPC method with this path.
+    pub fn of_path(path: &str) -> Option<Audience> {
+        match path.strip_prefix("/metasrv.v1.")? {
+            "Operations/RecordBackup" => Some(Audience::Datanodes),
+            method if READING_METHODS.contains(&method) || PREVIEWING_METHODS.contains(&method) => {
+                Some(Audience::Viewers)
+            }
+            _ => None,
+        }
+    }
+
+    fn includes(self, identity: &Identity) -> bool {
+        match self {
+            Audience::Viewers => identity.is_viewer(),
+            Audience::Datanodes => identity.is_datanode(),
+        }
+    }
+}
 
 /// Counts every client that is rejected because of its certificate, and logs the rejections at a limited
 /// rate.
@@ -131,30 +189,39 @@ impl Authorizer {
         )))
     }
 
-    /// Allows operators, and replicas that relay a call from their console.
+    /// For a call that changes something, allows only operators, and replicas that relay it from their console.
     ///
     /// # Errors
     /// `PERMISSION_DENIED` for any other client.
-    pub fn require_admin_or_console<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        if request.extensions().get::<ConsoleRelay>().is_some() {
+    pub fn require_operator_if<T>(&self, is_change: bool, request: &Request<T>) -> Result<(), Status> {
+        if !is_change || request.extensions().get::<ConsoleRelay>().is_some() {
             Ok(())
         } else {
             self.require_admin(&peer(request))
         }
     }
 
-    /// Returns an interceptor that allows operators and replicas.
-    pub fn admins_and_replicas(
-        &self,
-    ) -> impl FnMut(Request<()>) -> Result<Request<()>, Status> + Clone + use<> {
-        let (admission, fits) = (self.clone(), |it: &Identity| it.is_admin() || it.is_replica());
+    /// Allows operators, directly or through a replica's console, and the method's [`Audience`].
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED` for any other client.
+    pub fn require_operator_or_audience<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        let (audience, caller) = (request.extensions().get::<Audience>(), peer(request));
+        let is_included = audience.zip(caller.0).is_some_and(|(audience, caller)| audience.includes(&caller));
+        self.require_operator_if(!is_included, request)
+    }
+
+    /// Returns an interceptor that allows operators, viewers and replicas.
+    pub fn readers(&self) -> impl FnMut(Request<()>) -> Result<Request<()>, Status> + Clone + use<> {
+        let fits = |it: &Identity| it.is_admin() || it.is_viewer() || it.is_replica();
+        let admission = self.clone();
         move |request| admission.admit(&peer(&request), "admin", fits).map(|()| request)
     }
 
-    /// Returns an interceptor that allows operators, directly or through a replica's console.
+    /// Returns an interceptor for [`Authorizer::require_operator_or_audience`].
     pub fn admins(&self) -> impl FnMut(Request<()>) -> Result<Request<()>, Status> + Clone + use<> {
         let admission = self.clone();
-        move |request| admission.require_admin_or_console(&request).map(|()| request)
+        move |request| admission.require_operator_or_audience(&request).map(|()| request)
     }
 
     /// Returns an interceptor that allows only replicas.

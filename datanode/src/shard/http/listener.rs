@@ -6,15 +6,21 @@ use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use axum::serve::ListenerExt as _;
+use axum::extract::connect_info::Connected;
+use axum::extract::{ConnectInfo, Request};
+use axum::http::{Method, StatusCode};
+use axum::middleware::{Next, from_fn};
+use axum::response::{IntoResponse as _, Response};
+use axum::serve::{IncomingStream, ListenerExt as _};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::server::Connected as _;
 
 use super::client::PROTOCOL;
 use crate::shard::{Error, Result};
-use crate::tls::incoming::{Incoming, ListenerOptions, Unserved, incoming};
+use crate::tls::incoming::{Incoming, ListenerOptions, Peer, Unserved, incoming};
 use crate::tls::{Clients, ServerTls, TlsFiles};
 
 /// A port for [`serve`]. `Process` creates one from the standard settings.
@@ -52,12 +58,14 @@ impl Listener {
 
 /// Serves `app` until the future is dropped. Handlers can extract `ConnectInfo<SocketAddr>`.
 ///
+/// A client whose only identity is `viewer` gets status 403, except for `GET /metrics`.
+///
 /// # Errors
 /// As for `axum::serve`.
 pub async fn serve(listener: Listener, app: axum::Router) -> io::Result<()> {
-    let service = app.into_make_service_with_connect_info::<SocketAddr>();
     let Listener { tcp, tls } = listener;
     if tls.is_none() {
+        let service = app.into_make_service_with_connect_info::<SocketAddr>();
         // Setting the option fails only on a connection that is already closed.
         return axum::serve(tcp.tap_io(|stream| _ = stream.set_nodelay(true)), service).await;
     }
@@ -74,8 +82,31 @@ pub async fn serve(listener: Listener, app: axum::Router) -> io::Result<()> {
     let (connections, accept) = incoming(tcp, ListenerOptions { tls, highest: RawFd::MAX, told });
     let mut task = JoinSet::new();
     task.spawn(accept);
-    // axum provides `ConnectInfo<SocketAddr>` for any listener that is wrapped by `tap_io`.
-    axum::serve(TlsListener { connections, addr }.tap_io(|_| ()), service).await
+    let service = app.layer(from_fn(authorize)).into_make_service_with_connect_info::<Caller>();
+    axum::serve(TlsListener { connections, addr }, service).await
+}
+
+/// The client of a TLS connection.
+#[derive(Clone)]
+struct Caller {
+    addr: SocketAddr,
+    peer: Peer,
+}
+
+impl Connected<IncomingStream<'_, TlsListener>> for Caller {
+    fn connect_info(stream: IncomingStream<'_, TlsListener>) -> Caller {
+        Caller { addr: *stream.remote_addr(), peer: stream.io().connect_info() }
+    }
+}
+
+/// Refuses a viewer, and gives the handlers the client's address.
+async fn authorize(ConnectInfo(caller): ConnectInfo<Caller>, mut request: Request, next: Next) -> Response {
+    let is_scrape = request.method() == Method::GET && request.uri().path() == "/metrics";
+    if !is_scrape && let Err(refusal) = caller.peer.require_data_access() {
+        return (StatusCode::FORBIDDEN, format!("{}\n", refusal.message())).into_response();
+    }
+    request.extensions_mut().insert(ConnectInfo(caller.addr));
+    next.run(request).await
 }
 
 struct TlsListener {

@@ -318,7 +318,7 @@ impl Keyspaces for KeyspacesService {
     }
 
     async fn advise(&self, request: Request<AdviseRequest>) -> Result<Response<AdviseResponse>, Status> {
-        self.shared.admission.require_admin_or_console(&request)?;
+        self.shared.admission.require_operator_or_audience(&request)?;
         let result = self.handle_advise(request.into_inner()).await;
         grpc_status::count_and_respond(&self.shared, "advise", result)
     }

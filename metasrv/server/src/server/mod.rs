@@ -226,7 +226,7 @@ fn build_services(
     let overview =
         OverviewService::new(Arc::clone(&shared), Arc::clone(&store), keys.clone(), closed.clone());
     parts.tasks.spawn("overview publisher", overview.publish(Arc::clone(&admin)));
-    let overview = OverviewServer::with_interceptor(overview, shared.admission.admins_and_replicas());
+    let overview = OverviewServer::with_interceptor(overview, shared.admission.readers());
     let recoverer = Arc::new(recover::Recoverer::new(Arc::clone(&shared), Arc::clone(&store), keys.clone()));
     let operations = OperationsService::new(Arc::clone(&shared), store, keys.clone(), Arc::clone(&recoverer));
     let inspection = InspectionService::new(name.clone(), Arc::clone(&shared), health, process);

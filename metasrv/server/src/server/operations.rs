@@ -146,6 +146,7 @@ impl Operations for OperationsService {
         &self,
         request: Request<AcceptLossRequest>,
     ) -> Result<Response<AcceptLossResponse>, Status> {
+        self.shared.admission.require_operator_if(!request.get_ref().dry_run, &request)?;
         let result = self.send_command(request.into_inner(), check_accept_loss).await;
         let sized = match result {
             Ok(response) => Ok(self.add_region_sizes(response).await),
@@ -158,11 +159,14 @@ impl Operations for OperationsService {
         &self,
         request: Request<ConfirmRestoreRequest>,
     ) -> Result<Response<ConfirmRestoreResponse>, Status> {
+        self.shared.admission.require_operator_if(!request.get_ref().dry_run, &request)?;
         let check = |request: &ConfirmRestoreRequest| grpc_status::check_reason(&request.reason);
         self.handle_command("confirm_restore", request, check).await
     }
 
     async fn recover(&self, request: Request<RecoverRequest>) -> Result<Response<RecoverResponse>, Status> {
+        let is_change = !request.get_ref().dry_run && !request.get_ref().progress_only;
+        self.shared.admission.require_operator_if(is_change, &request)?;
         // In a task, the command ends its leader's term even if the caller disconnects after the write.
         let recoverer = Arc::clone(&self.recoverer);
         let task = tokio::spawn(actor::inherit(async move { recoverer.recover(request.into_inner()).await }));
@@ -190,6 +194,7 @@ impl Operations for OperationsService {
         &self,
         request: Request<DrainNodeRequest>,
     ) -> Result<Response<DrainNodeResponse>, Status> {
+        self.shared.admission.require_operator_if(!request.get_ref().dry_run, &request)?;
         self.handle_command("drain_node", request, check_drain_node).await
     }
 
@@ -232,6 +237,7 @@ impl Operations for OperationsService {
         &self,
         request: Request<RebalanceRequest>,
     ) -> Result<Response<RebalanceResponse>, Status> {
+        self.shared.admission.require_operator_if(!request.get_ref().dry_run, &request)?;
         self.handle_command("rebalance", request, check_rebalance).await
     }
 
@@ -308,6 +314,7 @@ impl Operations for OperationsService {
     }
 
     async fn fencing(&self, request: Request<FencingRequest>) -> Result<Response<FencingResponse>, Status> {
+        self.shared.admission.require_operator_if(request.get_ref().on.is_some(), &request)?;
         if request.get_ref().on == Some(true)
             && let Err(refusal) = self.check_fencing_support()
         {
