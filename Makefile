@@ -272,8 +272,11 @@ test-kubernetes: etcd helm s3
 	tests/kubernetes/images.sh $(TARGET)
 	PATH="$(TARGET)/release:$(TARGET)/helm/bin:$(TARGET)/s3/bin:$$PATH" tests/kubernetes/run.py $(TARGET) $(ARGS)
 
+# One package at a time, as static.sh must select them. Other features would compile the libraries again.
 package:
-	$(CARGO) build --locked --release -p metasrv -p datanode-reference --bins
+	sh deploy/package/static.sh $(TARGET) $(TARGET)/dist/static
+	$(CARGO) build --locked --release -p metasrv --bins
+	$(CARGO) build --locked --release -p datanode-reference --bins
 	@if $(MAKE) mdbook; then $(MAKE) docs; else rm -rf $(TARGET)/docs; $(SKIP) docs 'without mdBook, the manual is packaged only as Markdown'; fi
 	sh deploy/package/build.sh $(TARGET)/release $(TARGET)/dist $(TARGET)/docs
 

@@ -1,6 +1,7 @@
 #!/bin/sh
 # Installs the Debian package, then the tar archive, in a minimal Debian without network, Rust or this repository. With each, three datanodes
-# take at least 1,000 puts, one is killed, and no put may be lost. Needs root, Docker and mmdebstrap.
+# take at least 1,000 puts, one is killed, and no put may be lost. Then runs the static programs in containers that hold nothing else.
+# Needs root, Docker and mmdebstrap.
 #
 #   tools/test-package.sh DIRECTORY
 set -eu
@@ -40,3 +41,30 @@ wait $! || { cat /log; exit 1; }
 grep ' acknowledged' /log | tail -1 | grep -E ' [0-9]{4,} acknowledged.*, 0 lost' || { cat /log; exit 1; }
 END
 done
+
+echo '== static programs'
+name=metasrv-static-$$
+clean_up() {
+    docker ps --all --quiet --filter "label=$name" | xargs --no-run-if-empty docker rm --force >/dev/null
+    docker network rm "$name" >/dev/null
+    docker rmi "$name" >/dev/null
+    rm -rf "$services" "${work:-}"
+}
+services=$(mktemp)
+trap clean_up EXIT
+tar -C "$dist/static" -c metasrv metactl datanode | docker import - "$name" >/dev/null
+docker network create --internal "$name" >/dev/null
+# Docker's own name server knows the aliases. The one on loopback does not exist, so no query leaves the network.
+contained() { docker run --label "$name" --network "$name" --dns 127.0.0.1 "$@"; }
+contained --detach --network-alias meta "$name" /metasrv serve --embedded /meta --grpc-addr 0.0.0.0:3002 --advertise-addr meta:3002
+contained --detach --network-alias node "$name" /datanode run --node-id 1 --metasrv meta:3002 --data /data \
+    --grpc-addr 0.0.0.0:4001 --advertise-addr node:4001
+for _ in $(seq 30); do
+    contained "$name" /metactl --metasrv meta:3002 keyspace create users --hash --regions 2 --wait --timeout 30s && break
+    sleep 1
+done
+contained "$name" /datanode put --metasrv meta:3002 --keyspace users ada 1815
+# The machine's choice of name services must not matter.
+echo 'hosts: mymachines resolve' >"$services"
+[ "$(contained --volume "$services:/etc/nsswitch.conf:ro" "$name" /datanode get --metasrv meta:3002 --keyspace users ada)" = 1815 ]
+echo 'the static programs run, and resolve host names'
