@@ -10,11 +10,11 @@ use metasrv_proto::admin::{
     ConfirmRestoreResponse, CordonNodeRequest, DecommissionNodeRequest, DrainNodeRequest, DrainNodeResponse,
     DropRegionRequest, DropRegionResponse, Event, ExplainRegionRequest, ExplainRegionResponse,
     FencingRequest, FencingResponse, GetBalanceRequest, GetBalanceResponse, GetFailoverRequest,
-    GetFailoverResponse, ListEventsRequest, ListProceduresRequest, ListProceduresResponse,
-    MigrateRegionRequest, MigrateRegionResponse, RebalanceRequest, RebalanceResponse, RecoverRequest,
-    RecoverResponse, RetryRegionsRequest, RetryRegionsResponse, SetBalanceRequest, SetFailoverRequest,
-    SetFollowersRequest, SetFollowersResponse, SetMaintenanceRequest, UnpinRegionsRequest,
-    UnpinRegionsResponse,
+    GetFailoverResponse, InspectStoreRequest, InspectStoreResponse, ListEventsRequest, ListProceduresRequest,
+    ListProceduresResponse, MigrateRegionRequest, MigrateRegionResponse, RebalanceRequest, RebalanceResponse,
+    RecordBackupRequest, RecoverRequest, RecoverResponse, RetryRegionsRequest, RetryRegionsResponse,
+    SetBalanceRequest, SetFailoverRequest, SetFollowersRequest, SetFollowersResponse, SetMaintenanceRequest,
+    UnpinRegionsRequest, UnpinRegionsResponse,
 };
 use tonic::transport::Channel;
 use tonic::{Response, Status};
@@ -228,6 +228,19 @@ impl OperationsClient {
     pub async fn check_store(&self) -> Result<CheckStoreResponse, ClientError> {
         let call = async |mut stub: Stub<TracedChannel>| stub.check_store(CheckStoreRequest {}).await;
         self.call_any_replica("check the store", call).await
+    }
+
+    /// Returns the state of etcd's members, and the latest snapshot and backups. Needs no leader.
+    pub async fn inspect_store(&self) -> Result<InspectStoreResponse, ClientError> {
+        let call = async |mut stub: Stub<TracedChannel>| stub.inspect_store(InspectStoreRequest {}).await;
+        self.call_any_replica("inspect the store", call).await
+    }
+
+    /// Records that the storage with the id `storage` has just been backed up to `place`. Needs no leader.
+    pub async fn record_backup(&self, storage: &str, place: &str) -> Result<(), ClientError> {
+        let request = RecordBackupRequest { storage: storage.to_owned(), place: place.to_owned() };
+        let call = async |mut stub: Stub<TracedChannel>| stub.record_backup(request.clone()).await;
+        self.call_any_replica("record the backup", call).await.map(drop)
     }
 
     async fn call_leader<T>(

@@ -48,7 +48,7 @@ for name in metasrv metactl datanode; do
         printf '.sp\n.SH "SEE ALSO"\n/usr/share/doc/metasrv/README.md\n'
     } | gzip -9n >"$share/man/man1/$name.1.gz"
 done
-for unit in metasrv datanode; do
+for unit in metasrv datanode metasrv-etcd; do
     cat "$here/$unit.service" "$here/sandbox.conf" >"$root/usr/lib/systemd/system/$unit.service"
 done
 install -m 644 -t "$root/usr/lib/systemd/system" "$here"/metasrv-snapshot.* "$here"/datanode-sweep.*

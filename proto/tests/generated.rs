@@ -50,7 +50,7 @@ const HASHED_MESSAGES: [&str; 3] =
 ///
 /// The generator's own option for defaults does not fit: it applies to all methods, and removes the
 /// associated stream types that those servers name.
-const METHODS_WITH_DEFAULTS: [(&str, &str); 15] = [
+const METHODS_WITH_DEFAULTS: [(&str, &str); 17] = [
     ("Inspection", "read_log"),
     ("KeyValue", "delete"),
     ("KeyValue", "status"),
@@ -58,6 +58,8 @@ const METHODS_WITH_DEFAULTS: [(&str, &str); 15] = [
     ("Operations", "confirm_restore"),
     ("Operations", "fencing"),
     ("Operations", "get_balance"),
+    ("Operations", "inspect_store"),
+    ("Operations", "record_backup"),
     ("Operations", "recover"),
     ("Operations", "retry_regions"),
     ("Operations", "set_balance"),

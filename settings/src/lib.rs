@@ -6,6 +6,8 @@
 
 pub mod address;
 pub mod build;
+#[doc(hidden)]
+pub mod bundle;
 mod environment;
 mod log_filter;
 mod moved_modules;

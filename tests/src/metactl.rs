@@ -66,6 +66,8 @@ pub fn command(line: &str) -> Command {
     command
         .args(line.split_whitespace())
         .env_remove("METACTL_METASRV")
+        // A bundle that the developer has installed must not lead a test to a real cluster.
+        .env("XDG_CONFIG_HOME", "/nonexistent")
         .stdin(Stdio::null())
         .kill_on_drop(true);
     command

@@ -225,7 +225,8 @@ pub fn set_environment(command: &mut Command, environment: &[(String, String)]) 
     if !environment.is_empty() {
         command.env("NO_PROXY", "*");
     }
-    command.envs(environment.iter().cloned());
+    // A backup must not be reported to the cluster of a bundle that the developer has installed.
+    command.env("XDG_CONFIG_HOME", "/nonexistent").envs(environment.iter().cloned());
 }
 
 impl Drop for Process {

@@ -89,7 +89,12 @@ fn start_datanode(directory: &Path, flags: &str) -> Process {
 /// Returns a `datanode` command that inherits no variables.
 fn command(line: &str) -> Command {
     let mut command = Command::new(binary("datanode"));
-    command.args(line.split_whitespace()).env_clear().stdin(Stdio::null()).kill_on_drop(true);
+    command
+        .args(line.split_whitespace())
+        .env_clear()
+        .env("XDG_CONFIG_HOME", "/nonexistent")
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
     command
 }
 

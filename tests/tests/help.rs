@@ -7,7 +7,7 @@ const COLUMNS: usize = 80;
 
 /// The words with which a page may start. Add the verb of a new command here.
 const VERBS: &str = "Add Allow Announce Back Cancel Change Check Collect Compact Confirm Copy Create Delete Drop Explain Export \
-    Free Get Inspect Kill Let List Manage Measure Merge Move Pause Print Probe Put Read Reclaim Release Remove Reopen Report Restart \
+    Free Get Inspect Install Kill Let List Manage Measure Merge Move Pause Print Probe Put Read Reclaim Release Remove Reopen Report Restart \
     Restore Resume Retry Return Roll Run Save Scan Serve Set Show Split Start Stop Store Switch Test Transfer Turn Validate \
     Verify Wait Warn Write";
 

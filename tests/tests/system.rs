@@ -6,6 +6,7 @@
 mod advertised;
 mod architecture;
 mod balance;
+mod bundles;
 mod compat_lists;
 mod compat_stored;
 mod completion;
@@ -73,6 +74,7 @@ mod recovery;
 mod reference;
 mod region_sets;
 mod regions;
+mod roles;
 mod rolling;
 mod routes;
 mod settings;

@@ -4,7 +4,6 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use metasrv::certificates::{Authority, CertificateSpec};
-use metasrv_proto::admin::keyspaces_client::KeyspacesClient;
 use metasrv_proto::admin::supervisor_client::SupervisorClient;
 use metasrv_proto::admin::{CertifyEndRequest, certify_end_request::How};
 use metasrv_proto::meta::{HeartbeatRequest, Peer, RequestHeader, Role};
@@ -190,32 +189,6 @@ async fn a_certificate_is_for_what_it_names_and_nothing_else() {
     secured.replicas[0].process.wait_for_log("datanode/0/3").await;
     let nodes = secured.metactl("admin", "node list -o json").await.rows();
     assert!(!nodes.iter().any(|node| node["node_id"] == 3), "{nodes:?}");
-}
-
-/// Goal: whoever may watch routes finds keys, and all else about keyspaces takes an operator. Method: each method with each kind of certificate.
-#[tokio::test]
-async fn only_an_operator_does_more_with_keyspaces_than_find_keys() {
-    fn empty<T: Default>() -> tonic::Request<T> {
-        tonic::Request::new(T::default())
-    }
-    let secured = Secured::start(1, 1).await;
-    for certificate in ["admin", "datanode-1", "frontend", "replica"] {
-        let mut keyspaces =
-            KeyspacesClient::new(channel(secured.replicas[0].grpc, client(secured.files(certificate))));
-        for (method, is_open, error) in [
-            ("list", true, keyspaces.list(empty()).await.err()),
-            ("locate", true, keyspaces.locate(empty()).await.err()),
-            ("create", false, keyspaces.create(empty()).await.err()),
-            ("configure", false, keyspaces.configure(empty()).await.err()),
-            ("drop", false, keyspaces.drop(empty()).await.err()),
-            ("split", false, keyspaces.split(empty()).await.err()),
-            ("merge", false, keyspaces.merge(empty()).await.err()),
-            ("advise", false, keyspaces.advise(empty()).await.err()),
-        ] {
-            let is_denied = error.as_ref().is_some_and(|status| status.code() == Code::PermissionDenied);
-            assert_eq!(is_denied, !is_open && certificate != "admin", "{method} by {certificate}: {error:?}");
-        }
-    }
 }
 
 /// Goal: an expired certificate is replaced without a restart and without a lost lease. Method: the replicas' certificate is

@@ -101,6 +101,13 @@ impl ClientTls {
         self.reloading.current().1
     }
 
+    /// Returns the time at which the last certificate in the CA file expires.
+    #[doc(hidden)]
+    pub fn authority_expires_at(&self) -> Option<SystemTime> {
+        let authorities = crate::pem::certificates(&self.files.ca).ok()?;
+        authorities.iter().filter_map(|der| validity::expiry_time(der)).max()
+    }
+
     #[doc(hidden)]
     pub fn ends(&self) -> Option<SystemTime> {
         self.expires_at()

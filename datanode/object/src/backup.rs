@@ -79,6 +79,8 @@ pub struct BackupReport {
     pub bytes: u64,
     /// The bytes that this call wrote to the destination.
     pub copied_bytes: u64,
+    /// After [`backup`], the id of the storage as its datanodes report it. Otherwise empty.
+    pub storage_id: String,
 }
 
 /// Backs up the storage at `source` to `destination`, which is empty or has earlier backups of the same storage.
@@ -96,6 +98,9 @@ pub async fn backup(
     let stored =
         persist(&from, || identity::load(&from)).await.and_then(|it| it.ok_or_else(identity::unused_prefix));
     let id = stored.map_err(|error| unusable(source, &error))?.0.id;
+    let id_of_copy = persist(&from, || identity::id_of_copy(&from, source, &id, false)).await;
+    // A damaged `homes/ID` must not prevent a backup.
+    let storage_id = id_of_copy.ok().flatten().unwrap_or_else(|| id.clone());
     let to = Bucket::open(destination).map_err(|error| unusable(destination, &error))?;
     claim_destination(&to, &id).await.map_err(|error| unusable(destination, &error))?;
     let mut copier = Copier::new(from.clone(), to.clone(), options).await?;
@@ -115,7 +120,8 @@ pub async fn backup(
         }
         if outdated.is_empty() {
             check_damage(&damage)?;
-            return finish((&from, &to), name, plan, &copier, options).await;
+            let report = finish((&from, &to), name, plan, &copier, options).await?;
+            return Ok(BackupReport { storage_id, ..report });
         }
         cuts.renew(outdated).await?;
     }

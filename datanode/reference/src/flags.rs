@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::path::PathBuf;
 
 use clap::{ArgMatches, Command};
 use metasrv_settings::{Environment, Problem, Program, Setting, Settings, Source, setting};
@@ -18,7 +19,7 @@ const SETTINGS: &[Setting] = &[
         "HOST:PORT,…",
         None,
         "Addresses of one or more metasrv replicas. Required by `datanode run`. For other commands, the \
-         default is METACTL_METASRV if it is set, and otherwise 127.0.0.1:3002",
+         default is METACTL_METASRV, the bundle's addresses, or 127.0.0.1:3002",
     ),
     setting("grpc-addr", "IP:PORT", Some("127.0.0.1:4001"), "Address to listen on for gRPC"),
     setting(
@@ -264,8 +265,20 @@ some_flags! {
 }
 
 some_flags! {
-    /// The flags of a command that calls metasrv.
-    ClientFlags, ["metasrv", "cluster-id", "tls-ca", "tls-certificate", "tls-key"]
+    /// The settings of a connection to metasrv.
+    ConnectionFlags, ["metasrv", "cluster-id", "tls-ca", "tls-certificate", "tls-key"]
+}
+
+/// The flags of a command that calls metasrv.
+#[derive(clap::Args)]
+pub struct ClientFlags {
+    /// The addresses and certificates that are given one by one.
+    #[command(flatten)]
+    pub settings: ConnectionFlags,
+    /// Take the addresses and certificates from this bundle, and not from variables [default: the bundle that
+    /// `metactl install` has installed]
+    #[arg(long, value_name = "DIR")]
+    pub bundle: Option<PathBuf>,
 }
 
 #[cfg(feature = "object")]
@@ -305,6 +318,11 @@ impl Reader {
             Environment::read(&metactl, std::env::vars_os().filter(|(name, _)| is_wanted(name)));
         self.settings.overlay(&metactl, &environment, &BTreeMap::new());
         self.problems.extend(environment.unreadable.iter().map(Problem::to_string));
+    }
+
+    /// Gives the setting `name` a value, unless it has one.
+    pub fn set_default(&mut self, name: &'static str, text: String) {
+        self.settings.derive(name, text);
     }
 
     /// Parses a setting's value or default with `read`. Returns `None` if there is neither, or after

@@ -1,10 +1,9 @@
-//! Generates a certificate authority and certificates for development, as used by `metactl cert dev`. In
-//! production, certificates come from the organization's own authority.
+//! Generates certificate authorities and certificates, for `metactl init` and for `metactl cert dev`.
 //!
 //! The authority's name is derived from its key. So the key alone suffices to issue more certificates in a
 //! later run, and two authorities have different names.
 //!
-//! [`write()`] creates these files:
+//! For development, [`write()`] creates these files:
 //!
 //! | file | used by | identity and names |
 //! | --- | --- | --- |
@@ -31,8 +30,9 @@ use rcgen::{
     KeyUsagePurpose, SanType,
 };
 
-/// Prefix of the authority's common name, which is followed by a few bytes of its public key.
-const AUTHORITY_NAME: &str = "metasrv development authority";
+/// Prefixes of an authority's common name, which is followed by a few bytes of its public key.
+const DEVELOPMENT_NAME: &str = "metasrv development authority";
+const CLUSTER_NAME: &str = "metasrv cluster authority";
 
 /// The error of issuing a certificate.
 #[derive(Debug, thiserror::Error)]
@@ -54,7 +54,7 @@ pub struct IssuedCertificate {
     pub key: String,
 }
 
-/// A certificate authority for development.
+/// A certificate authority.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
 }
@@ -73,28 +73,56 @@ pub struct CertificateSpec<'a> {
 }
 
 impl Authority {
-    /// Creates an authority that is valid in the given period. Returns it with its self-signed certificate
+    /// Creates a development authority that is valid in the given period. Returns it with its self-signed certificate
     /// and key.
     ///
     /// # Errors
     /// Key generation fails because no randomness is available.
     pub fn new(valid: Range<SystemTime>) -> Result<(Authority, IssuedCertificate), CertificateError> {
         let key = KeyPair::generate()?;
-        let parameters = authority_params(&key, valid);
+        let parameters = authority_params(DEVELOPMENT_NAME, &key, valid);
         let made = parameters.self_signed(&key)?;
         let issued = IssuedCertificate { certificate: made.pem(), key: key.serialize_pem() };
         Ok((Authority { issuer: Issuer::new(parameters, key) }, issued))
     }
 
-    /// Restores an authority from its private key in PEM format.
+    /// Restores a development authority from its private key in PEM format.
     ///
     /// # Errors
     /// The key does not parse.
     pub fn from_key(key: &str) -> Result<Authority, CertificateError> {
+        Authority::named(DEVELOPMENT_NAME, key)
+    }
+
+    /// Creates a cluster's authority that is valid in the given period. Returns its certificate and key.
+    ///
+    /// # Errors
+    /// As for [`Authority::new`].
+    pub fn create_for_cluster(valid: Range<SystemTime>) -> Result<IssuedCertificate, CertificateError> {
+        let key = KeyPair::generate()?;
+        let made = authority_params(CLUSTER_NAME, &key, valid).self_signed(&key)?;
+        Ok(IssuedCertificate { certificate: made.pem(), key: key.serialize_pem() })
+    }
+
+    /// Restores a cluster's authority from its private key in PEM format.
+    ///
+    /// # Errors
+    /// The key does not parse.
+    pub fn of_cluster(key: &str) -> Result<Authority, CertificateError> {
+        Authority::named(CLUSTER_NAME, key)
+    }
+
+    fn named(name: &str, key: &str) -> Result<Authority, CertificateError> {
         let now = SystemTime::now();
         let key = KeyPair::from_pem(key)?;
         // Signing uses only the authority's name and key, so the validity period is irrelevant.
-        Ok(Authority { issuer: Issuer::new(authority_params(&key, now..now), key) })
+        Ok(Authority { issuer: Issuer::new(authority_params(name, &key, now..now), key) })
+    }
+
+    /// Returns whether a certificate in DER format contains this authority's name and public key.
+    pub fn is_subject_of(&self, certificate: &[u8]) -> bool {
+        let parts = [CLUSTER_NAME.as_bytes(), rcgen::PublicKeyData::der_bytes(self.issuer.key())];
+        parts.iter().all(|part| certificate.windows(part.len()).any(|window| window == *part))
     }
 
     /// Generates a key, and issues a certificate for it.
@@ -102,7 +130,19 @@ impl Authority {
     /// # Errors
     /// A host name or URI is not allowed in a certificate.
     pub fn issue(&self, wanted: &CertificateSpec<'_>) -> Result<IssuedCertificate, CertificateError> {
+        let key = generate_key()?;
+        Ok(IssuedCertificate { certificate: self.certify(wanted, &key)?, key })
+    }
+
+    /// Issues a certificate for an existing key. Both are in PEM format.
+    ///
+    /// # Errors
+    /// The key does not parse, or a host name or URI is not allowed in a certificate.
+    pub fn certify(&self, wanted: &CertificateSpec<'_>, key: &str) -> Result<String, CertificateError> {
         let mut parameters = base_params(wanted.name, wanted.valid.clone());
+        // By default, the serial number follows from the key. Browsers reject a renewal that repeats it.
+        let nanos = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
+        parameters.serial_number = Some(u64::try_from(nanos).unwrap_or(u64::MAX).into());
         for host in wanted.hosts {
             parameters.subject_alt_names.push(match host.parse::<IpAddr>() {
                 Ok(ip) => SanType::IpAddress(ip),
@@ -117,20 +157,26 @@ impl Authority {
         parameters.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         parameters.use_authority_key_identifier_extension = true;
-        let key = KeyPair::generate()?;
-        let made = parameters.signed_by(&key, &self.issuer)?;
-        Ok(IssuedCertificate { certificate: made.pem(), key: key.serialize_pem() })
+        Ok(parameters.signed_by(&KeyPair::from_pem(key)?, &self.issuer)?.pem())
     }
+}
+
+/// Generates a private key in PEM format.
+///
+/// # Errors
+/// No randomness is available.
+pub fn generate_key() -> Result<String, CertificateError> {
+    Ok(KeyPair::generate()?.serialize_pem())
 }
 
 fn to_ia5_string(text: &str) -> Result<rcgen::string::Ia5String, CertificateError> {
     text.try_into().map_err(|_| CertificateError::Name(text.to_owned()))
 }
 
-fn authority_params(key: &KeyPair, valid: Range<SystemTime>) -> CertificateParams {
+fn authority_params(name: &str, key: &KeyPair, valid: Range<SystemTime>) -> CertificateParams {
     let part: String =
         rcgen::PublicKeyData::der_bytes(key).iter().rev().take(4).map(|byte| format!("{byte:02x}")).collect();
-    let mut parameters = base_params(&format!("{AUTHORITY_NAME} {part}"), valid);
+    let mut parameters = base_params(&format!("{name} {part}"), valid);
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     parameters
@@ -146,7 +192,7 @@ fn base_params(name: &str, valid: Range<SystemTime>) -> CertificateParams {
 }
 
 /// Time by which certificates are backdated, to tolerate clock skew between machines.
-const CLOCK_SKEW_MARGIN: Duration = Duration::from_secs(60 * 60);
+pub const CLOCK_SKEW_MARGIN: Duration = Duration::from_secs(60 * 60);
 
 /// The parameters of a set of development certificates.
 #[derive(Clone, Debug)]

@@ -1,19 +1,28 @@
-//! `metactl cert dev`: creates a private CA and a set of certificates for testing TLS.
-//!
-//! `metasrv_base::certificates` writes the files.
+//! `metactl cert`. The subcommand `dev` creates a private CA and a set of certificates for testing TLS, which
+//! `metasrv_base::certificates` writes. The others work on the bundles of [`crate::setup`].
 
 use std::time::UNIX_EPOCH;
 
 use metasrv_base::certificates::{CertificateSet, CertificateSetError, write};
 use metasrv_report::text::Timestamp;
 
-use crate::cli::DevCertArgs;
+use crate::cli::{CertCommand, DevCertArgs};
 use crate::exit::{Exit, Failure};
 use crate::node::lifecycle::millis;
 use crate::output::print_stderr;
+use crate::setup;
+
+/// Runs a `cert` subcommand.
+pub fn run(command: &CertCommand) -> Result<(), Failure> {
+    match command {
+        CertCommand::Issue(args) => setup::issue(args),
+        CertCommand::Renew(cluster) => setup::renew(&cluster.directory),
+        CertCommand::Dev(dev) => create_dev_certificates(dev),
+    }
+}
 
 /// Writes the test CA and certificates, and prints a summary on stderr.
-pub fn create_dev_certificates(dev: &DevCertArgs) -> Result<(), Failure> {
+fn create_dev_certificates(dev: &DevCertArgs) -> Result<(), Failure> {
     let set = CertificateSet {
         hosts: &dev.hosts,
         nodes: &dev.nodes,

@@ -42,6 +42,7 @@ mod recover;
 mod region;
 mod route;
 mod session;
+mod setup;
 mod snapshot;
 mod standby_fallback;
 mod status;
@@ -58,8 +59,8 @@ use std::process::ExitCode;
 use metasrv_report::terminal;
 
 use cli::{
-    CertCommand, Command, DebugCommand, GlobalArgs, HistoryCommand, LeaderCommand, MemberCommand,
-    NodeCommand, ParsedCli, PlanCommand, ProcedureCommand, RegionCommand, RouteCommand, WhyCommand,
+    Command, DebugCommand, GlobalArgs, HistoryCommand, LeaderCommand, MemberCommand, NodeCommand, ParsedCli,
+    PlanCommand, ProcedureCommand, RegionCommand, RouteCommand, WhyCommand,
 };
 use exit::{Exit, Failure};
 use session::Session;
@@ -100,8 +101,8 @@ async fn run(ParsedCli { mut cli, dry_run, may_use_playground }: ParsedCli) -> R
     if let Command::Completions { shell } = cli.command {
         return output::print(&completions::script(shell));
     }
-    if let Command::Cert { command: CertCommand::Dev(dev) } = &cli.command {
-        return cert::create_dev_certificates(dev);
+    if let Command::Cert { command } = &cli.command {
+        return cert::run(command);
     }
     cli::normalize_globals(&mut cli.global)?;
     if may_use_playground {
@@ -118,6 +119,9 @@ async fn run(ParsedCli { mut cli, dry_run, may_use_playground }: ParsedCli) -> R
         command if dry_run => dry_run::run(command, &cli.global).await,
         Command::Snapshot { command } => return snapshot::run(command, &cli.global).await,
         Command::Etcd { command } => return etcd::run(command, cli.global.output).await,
+        Command::Init(args) => return setup::init(&args),
+        Command::Host { command } => return setup::change_hosts(&command),
+        Command::Install(args) => return setup::install(&args, cli.global.timeout).await,
         Command::Fsck(store) if store.are_given() => {
             return fsck::check_stored(&store, cli.global.output).await;
         }
@@ -204,7 +208,10 @@ async fn run_with_session(command: Command, global: &GlobalArgs) -> Result<(), F
         Command::Wait { condition } => wait::wait_for_condition(&session, condition).await,
         // These commands do not use the session.
         Command::Completions { shell } => output::print(&completions::script(shell)),
-        Command::Cert { command: CertCommand::Dev(dev) } => cert::create_dev_certificates(&dev),
+        Command::Cert { command } => cert::run(&command),
+        Command::Init(args) => setup::init(&args),
+        Command::Host { command } => setup::change_hosts(&command),
+        Command::Install(args) => setup::install(&args, global.timeout).await,
         Command::Snapshot { command } => snapshot::run(command, global).await,
         Command::Etcd { command } => etcd::run(command, global.output).await,
     }

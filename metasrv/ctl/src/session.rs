@@ -293,6 +293,7 @@ mod tests {
             metasrv,
             output: Format::Table,
             timeout: Some(timeout),
+            bundle: None,
             tls: TlsFlags::default(),
         });
         started.unwrap_or_else(|failure| panic!("{failure}"))
@@ -346,6 +347,7 @@ mod tests {
                 metasrv: vec!["127.0.0.1:1".to_owned()],
                 output: Format::Table,
                 timeout: None,
+                bundle: None,
             })
         };
         let patient = untold().ok().map(Session::with_long_timeout).expect("a session");
@@ -361,7 +363,13 @@ mod tests {
     #[test]
     fn addresses_that_are_none_are_a_usage_error_and_all_named() {
         let metasrv = vec!["nonsense".to_owned(), "a:1".to_owned(), "b".to_owned()];
-        let global = GlobalArgs { metasrv, output: Format::Table, timeout: None, tls: TlsFlags::default() };
+        let global = GlobalArgs {
+            metasrv,
+            output: Format::Table,
+            timeout: None,
+            bundle: None,
+            tls: TlsFlags::default(),
+        };
         let failure = Session::start(&global).err().expect("two are none");
         assert_eq!(failure.exit, Exit::Usage);
         let said = failure.to_string();

@@ -3726,6 +3726,9 @@ pub struct Node {
     /// The commit that the node was built from. Empty if the node reports none.
     #[prost(string, tag = "37")]
     pub commit: ::prost::alloc::string::String,
+    /// Whether the datanode's storage is a bucket. False from a standby.
+    #[prost(bool, tag = "38")]
+    pub storage_is_bucket: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListMembersRequest {}
@@ -7252,6 +7255,62 @@ pub struct RecoveredKeyspace {
     #[prost(string, tag = "6")]
     pub note: ::prost::alloc::string::String,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InspectStoreRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct InspectStoreResponse {
+    /// Empty with the embedded store, or if etcd refuses to list its members.
+    #[prost(message, repeated, tag = "1")]
+    pub etcd_members: ::prost::alloc::vec::Vec<EtcdMember>,
+    /// The latest snapshot of the metadata. Absent if none is recorded.
+    #[prost(message, optional, tag = "2")]
+    pub snapshot: ::core::option::Option<BackupRecord>,
+    /// The latest backup of each storage.
+    #[prost(message, repeated, tag = "3")]
+    pub backups: ::prost::alloc::vec::Vec<BackupRecord>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EtcdMember {
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// Empty until the member has started for the first time.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "3")]
+    pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Empty until the member has started for the first time.
+    #[prost(string, repeated, tag = "4")]
+    pub client_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(bool, tag = "5")]
+    pub is_learner: bool,
+    /// Why the member serves no linearizable read. Empty if it does.
+    #[prost(string, tag = "6")]
+    pub problem: ::prost::alloc::string::String,
+}
+/// A finished snapshot of the metadata, or backup of a storage. Also the stored form.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupRecord {
+    /// Id of the storage. Empty for a snapshot.
+    #[prost(string, tag = "1")]
+    pub storage: ::prost::alloc::string::String,
+    /// Where it was written, for display.
+    #[prost(string, tag = "2")]
+    pub place: ::prost::alloc::string::String,
+    /// Wall-clock time at which it finished.
+    #[prost(uint64, tag = "3")]
+    pub finished_at_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordBackupRequest {
+    /// Id of the storage, as its datanodes report it. At most 128 letters and digits.
+    #[prost(string, tag = "1")]
+    pub storage: ::prost::alloc::string::String,
+    /// Where the backup was written. At most 1,024 bytes.
+    #[prost(string, tag = "2")]
+    pub place: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordBackupResponse {}
 /// Generated client implementations.
 pub mod operations_client {
     #![allow(
@@ -7947,6 +8006,56 @@ pub mod operations_client {
                 .insert(GrpcMethod::new("metasrv.v1.Operations", "Recover"));
             self.inner.unary(req, path, codec).await
         }
+        /// Probes etcd's members, and returns them with the latest snapshot and backups. Served by any replica.
+        pub async fn inspect_store(
+            &mut self,
+            request: impl tonic::IntoRequest<super::InspectStoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::InspectStoreResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.Operations/InspectStore",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("metasrv.v1.Operations", "InspectStore"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Records that a backup of a storage has just finished. Served by any replica.
+        pub async fn record_backup(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RecordBackupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RecordBackupResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.Operations/RecordBackup",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("metasrv.v1.Operations", "RecordBackup"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -8169,6 +8278,26 @@ pub mod operations_server {
             request: tonic::Request<super::RecoverRequest>,
         ) -> std::result::Result<tonic::Response<super::RecoverResponse>, tonic::Status> {
             Err(tonic::Status::unimplemented("Operations::recover is not implemented"))
+        }
+        /// Probes etcd's members, and returns them with the latest snapshot and backups. Served by any replica.
+        async fn inspect_store(
+            &self,
+            request: tonic::Request<super::InspectStoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::InspectStoreResponse>,
+            tonic::Status,
+        > {
+            Err(tonic::Status::unimplemented("Operations::inspect_store is not implemented"))
+        }
+        /// Records that a backup of a storage has just finished. Served by any replica.
+        async fn record_backup(
+            &self,
+            request: tonic::Request<super::RecordBackupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RecordBackupResponse>,
+            tonic::Status,
+        > {
+            Err(tonic::Status::unimplemented("Operations::record_backup is not implemented"))
         }
     }
     #[derive(Debug)]
@@ -9312,6 +9441,96 @@ pub mod operations_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RecoverSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/metasrv.v1.Operations/InspectStore" => {
+                    #[allow(non_camel_case_types)]
+                    struct InspectStoreSvc<T: Operations>(pub Arc<T>);
+                    impl<
+                        T: Operations,
+                    > tonic::server::UnaryService<super::InspectStoreRequest>
+                    for InspectStoreSvc<T> {
+                        type Response = super::InspectStoreResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::InspectStoreRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Operations>::inspect_store(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = InspectStoreSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/metasrv.v1.Operations/RecordBackup" => {
+                    #[allow(non_camel_case_types)]
+                    struct RecordBackupSvc<T: Operations>(pub Arc<T>);
+                    impl<
+                        T: Operations,
+                    > tonic::server::UnaryService<super::RecordBackupRequest>
+                    for RecordBackupSvc<T> {
+                        type Response = super::RecordBackupResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RecordBackupRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Operations>::record_backup(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RecordBackupSvc(inner);
                         let codec = crate::codec::QuietCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

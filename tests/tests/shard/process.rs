@@ -75,6 +75,14 @@ async fn nodes_forward_with_tls_exactly_to_those_that_announce_it() {
     expect(&first, "PUT", "/accounts/ada/deposits/3", "200 3").await;
     expect(&second, "PUT", "/accounts/ada/deposits/3", "200 3").await;
 
+    crate::roles::issue(&cluster, "viewer", &["viewer"]);
+    let viewer = secure(&addrs[0], cluster.files("viewer"));
+    for (method, path) in [("GET", "/accounts/ada"), ("PUT", "/accounts/ada/deposits/4"), ("PUT", "/metrics")]
+    {
+        expect(&viewer, method, path, "403 a viewer's certificate").await;
+    }
+    expect(&viewer, "GET", "/metrics", "datanode_shard_regions").await;
+
     let metrics = second.request("GET", "/metrics", "").await.unwrap().body;
     let page =
         std::fs::read_to_string(metasrv_tests::manifests::tools::top().join("docs/build/shard-layer.md"))

@@ -116,6 +116,7 @@ impl Index {
             without_regions: self.without_regions.iter().copied().map(RegionId).collect(),
             bytes: self.objects.iter().map(|entry| entry.size).sum(),
             copied_bytes,
+            storage_id: String::new(),
         }
     }
 }

@@ -9,15 +9,18 @@ use datanode_object::{BackupOptions, BackupProgress, BackupReport, Location};
 use tokio::time::Instant;
 
 use super::commands::{location, mib};
-use crate::client::{print, usage_error};
+use crate::client::{Connection, print, usage_error};
 use crate::exit::CommandFailure;
-use crate::flags::{BucketFlags, Reader};
+use crate::flags::{BucketFlags, ClientFlags, Reader};
 
 /// Interval between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The nice value of a backup, so that it does not slow down a datanode on the same machine.
 const NICENESS: i32 = 10;
+
+/// Time limit for reporting a backup to metasrv.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The prefix of the variables that replace the `AWS_` variables for the place of the backups.
 const VARIABLE_PREFIX: &str = "BACKUP_";
@@ -43,6 +46,8 @@ pub struct BackupFlags {
     without_region: Vec<u64>,
     #[command(flatten)]
     bucket: BucketFlags,
+    #[command(flatten)]
+    client: ClientFlags,
 }
 
 /// The flags of `datanode storage restore`.
@@ -85,7 +90,24 @@ pub(super) async fn backup(flags: BackupFlags) -> Result<(), CommandFailure> {
         describe(&report),
         mib(report.copied_bytes)
     );
-    print(text.as_bytes()).map(drop)
+    print(text.as_bytes())?;
+    if let Err(why) = record(&report, &destination, &flags.client).await {
+        eprintln!("note: `metactl doctor` will not know of this backup: {why}");
+    }
+    Ok(())
+}
+
+/// Reports a backup to metasrv, if the command knows a replica.
+async fn record(report: &BackupReport, place: &Location, flags: &ClientFlags) -> Result<(), String> {
+    if !report.without_regions.is_empty() {
+        return Err("it lacks regions".to_owned());
+    }
+    let metasrv = Connection::new(flags).map_err(|failure| failure.why)?;
+    if !metasrv.is_configured {
+        return Err("no replica is known. Pass --metasrv or --bundle".to_owned());
+    }
+    let operations = metasrv.client.operations().with_deadline(REPORT_TIMEOUT);
+    operations.record_backup(&report.storage_id, &place.to_string()).await.map_err(|error| error.to_string())
 }
 
 pub(super) async fn restore(flags: RestoreFlags) -> Result<(), CommandFailure> {

@@ -8,7 +8,7 @@ use metasrv_client::{
 };
 use metasrv_core::keyspace;
 use metasrv_settings::shell::quote;
-use metasrv_settings::{address, value};
+use metasrv_settings::{address, bundle, value};
 
 use super::usage_error;
 use crate::exit::{CommandFailure, EXIT_NOT_FOUND};
@@ -31,21 +31,36 @@ const MAX_LISTED_KEYSPACES: usize = 20;
 pub struct Connection {
     /// The client, in the role of a frontend.
     pub client: MetaClient,
+    /// Whether a flag, a variable or a bundle has named the replicas.
+    #[cfg_attr(not(feature = "object"), expect(dead_code, reason = "only a backup asks"))]
+    pub is_configured: bool,
     /// The flags that point `metactl` at the same replicas, each after a space.
     metactl_flags: String,
 }
 
 impl Connection {
     /// Creates a client from flags and `DATANODE_` variables. If those name no replica, the variables of
-    /// `metactl` apply.
+    /// `metactl` apply. A bundle supplies what is still missing.
     pub fn new(flags: &ClientFlags) -> Result<Connection, CommandFailure> {
-        let mut reader = Reader::new(&flags.0, std::env::vars_os());
+        let named = flags.bundle.as_deref();
+        let variables =
+            std::env::vars_os().filter(|(name, _)| named.is_none() || name == "DATANODE_CLUSTER_ID");
+        let mut reader = Reader::new(&flags.settings.0, variables);
         let given = |name: &str| Some(format!(" --{name} {}", quote(&reader.text(name)?)));
-        let metactl_flags = ["metasrv"].into_iter().chain(TLS_FILE_SETTINGS).filter_map(given).collect();
+        let mut metactl_flags: String =
+            ["metasrv"].into_iter().chain(TLS_FILE_SETTINGS).filter_map(given).collect();
+        metactl_flags.extend(named.map(|path| format!(" --bundle {}", quote(&path.to_string_lossy()))));
         // An explicit address may belong to another cluster than metactl's certificates.
-        if reader.text("metasrv").is_none() {
+        if named.is_none() && reader.text("metasrv").is_none() {
             reader.fall_back_to_metactl(&["metasrv"]);
             reader.fall_back_to_metactl(&TLS_FILE_SETTINGS);
+        }
+        let found = bundle::find(named, reader.text("metasrv").as_deref(), reader.text("tls-ca").is_some());
+        if let Some(bundle) = found.map_err(|why| usage_error(&[why]))? {
+            reader.set_default("metasrv", bundle.replicas);
+            for (name, path) in TLS_FILE_SETTINGS.into_iter().zip(bundle.files) {
+                reader.set_default(name, path.display().to_string());
+            }
         }
         let replicas =
             reader.get("metasrv", |text| address::each_to_connect_to(text, METASRV_PORT, parse_address));
@@ -54,11 +69,12 @@ impl Connection {
         if !reader.problems.is_empty() {
             return Err(usage_error(&reader.problems));
         }
+        let is_configured = replicas.is_some();
         let replicas = replicas.unwrap_or_else(|| vec![LOCAL_REPLICA.to_owned()]);
         let mut config = MetaClientConfig::new(replicas, Role::Frontend, rand::random_range(1..=u64::MAX));
         (config.cluster_id, config.tls) = (cluster_id.unwrap_or_default(), secure.client);
         let client = MetaClient::try_new(config).map_err(|error| error.to_string())?;
-        Ok(Connection { client, metactl_flags })
+        Ok(Connection { client, is_configured, metactl_flags })
     }
 
     /// Returns a router for the keyspace `name`. Waits up to `timeout` for replicas that are still starting.
@@ -84,7 +100,7 @@ impl Connection {
     }
 
     /// Explains why `region` accepts no requests, and offers one command. Returns `None` if metasrv reports
-    /// no cause, or does not respond. With TLS, only an operator's certificate may query the cause.
+    /// no cause, or does not respond. With TLS, only an operator or a viewer may query the cause.
     pub async fn explain_region(&self, region: u64) -> Option<String> {
         let operations = self.client.operations();
         let explained = tokio::time::timeout(DETAIL_TIMEOUT, operations.explain_region(region)).await;

@@ -1,13 +1,21 @@
-//! Subcommands and flags of `metactl cert`, which creates test certificates.
+//! Subcommands and flags of `metactl cert`, which issues and renews certificates.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
+use super::setup::{DirectoryArg, IssueArgs};
+
 /// The subcommands of `metactl cert`.
 #[derive(Subcommand)]
 pub enum CertCommand {
+    /// Write a bundle for a person, a client or a service
+    Issue(IssueArgs),
+    /// Write new certificates into all bundles
+    ///
+    /// The keys stay the same. Install the bundles afterwards, which restarts no process.
+    Renew(DirectoryArg),
     /// Create a private CA and a set of certificates, for testing only
     Dev(DevCertArgs),
 }

@@ -19,11 +19,15 @@ pub struct GlobalArgs {
     /// The TLS settings for connections to metasrv.
     #[command(flatten)]
     pub tls: TlsFlags,
+    /// Take the addresses and certificates from this bundle, and not from variables [default: the bundle that
+    /// `metactl install` has installed]
+    #[arg(long, global = true, value_name = "DIR", value_parser = value::path_parser())]
+    pub bundle: Option<PathBuf>,
     /// Format of the data on stdout
     #[arg(short, long, global = true, value_enum, value_name = "FORMAT", default_value_t = Format::Table)]
     pub output: Format,
-    /// Time limit for the whole command, including waits [default: 15s; 24h for `node drain --wait` and
-    /// `rebalance --wait`]
+    /// Time limit for the whole command, including waits [default: 15s; 2m for `install`; 24h for
+    /// `node drain --wait` and `rebalance --wait`]
     #[arg(long, global = true, value_name = "DURATION", value_parser = value::parse_timeout)]
     pub timeout: Option<Duration>,
 }

@@ -11,11 +11,12 @@ const MAX_WIDTH: usize = 100;
 const GROUP_EXAMPLES: usize = 3;
 
 /// The headings of the top page, with their commands. Every command must appear under exactly one.
-const HELP_GROUPS: [(&str, &str); 4] = [
+const HELP_GROUPS: [(&str, &str); 5] = [
+    ("Set up", "init install host cert"),
     ("Inspect", "status top console member route events history why plan"),
     ("Change", "node region keyspace leader balance rebalance procedure fencing"),
     ("In an incident", "doctor failover maintenance logs log-level debug fsck snapshot recover etcd"),
-    ("For scripts", "wait cert completions"),
+    ("For scripts", "wait completions"),
 ];
 
 const TOP_FOOTER: &str = "\
@@ -127,7 +128,21 @@ logs m2 --follow
 log-level debug --for 5m
 log-level --cancel
 wait --for healthy --timeout 60s
+init --hosts db1,db2,db3 --storage s3://my-bucket/metasrv
+init --hosts m1,m2,m3 --etcd-endpoints http://10.0.0.9:2379
+install db1 --etcd ./etcd
+install cluster/clients/admin
+host add db4
+host replace db2
+host remove db4
+host add db4 db5 --services etcd,replica,datanode
+host replace db2 --with db5
+host update
+cert issue ada --role operator
+cert renew
 cert dev --directory tls
+cert issue prometheus --role viewer
+cert issue orders-1 --role datanode --hosts app1
 completions bash";
 
 /// Adds the help's layout and examples to the definition of `metactl`.

@@ -12,6 +12,7 @@ mod incident;
 mod keyspace;
 mod parse;
 mod recover;
+mod setup;
 mod snapshot;
 #[cfg(test)]
 pub mod tests;
@@ -38,6 +39,7 @@ use metasrv_base::config::setting::StoreFlags;
 pub use metasrv_report::table::Format;
 pub use parse::{ParsedCli, command, parse};
 pub use recover::RecoverArgs;
+pub use setup::{HostCommand, HostsArgs, InitArgs, InstallArgs, IssueArgs};
 pub use snapshot::{Restore, SnapshotCommand};
 pub use value::normalize_globals;
 
@@ -215,7 +217,23 @@ pub enum Command {
         #[arg(long = "for", value_enum, value_name = "CONDITION")]
         condition: WaitCondition,
     },
-    /// Create a test CA and certificates (not for production)
+    /// Write the certificates and settings of a new cluster
+    ///
+    /// Works offline. Creates a directory with a bundle for each host, a bundle for you, and the keys of two CAs.
+    Init(Box<InitArgs>),
+    /// Install a bundle on this machine, and start its services
+    ///
+    /// For a host's bundle, run the command as root on that host. Run it again after the bundle has changed: it
+    /// restarts only the services whose settings differ, and waits until they are ready. A client's bundle becomes
+    /// the default of `metactl` and `datanode` for this user.
+    Install(InstallArgs),
+    /// Add, replace or remove hosts in the bundles
+    Host {
+        /// The `host` subcommand to run.
+        #[command(subcommand)]
+        command: HostCommand,
+    },
+    /// Create or renew certificates
     Cert {
         /// The `cert` subcommand to run.
         #[command(subcommand)]

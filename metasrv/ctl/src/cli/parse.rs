@@ -3,9 +3,10 @@
 use std::ffi::OsString;
 
 use clap::parser::ValueSource;
-use clap::{Arg, ArgAction, CommandFactory as _, FromArgMatches as _};
+use clap::{Arg, ArgAction, ArgMatches, CommandFactory as _, FromArgMatches as _};
+use metasrv_settings::{bundle, clean};
 
-use super::{Cli, Command, SnapshotCommand, help};
+use super::{Cli, Command, GlobalArgs, SnapshotCommand, TlsFlags, help};
 
 /// Subcommands that get a client-side `--dry-run` flag. Commands such as `rebalance` define their own.
 const DRY_RUN_COMMANDS: [&str; 9] =
@@ -26,7 +27,7 @@ pub struct ParsedCli {
     pub cli: Cli,
     /// Whether to only print what the command would do.
     pub dry_run: bool,
-    /// Whether the command may fall back to a playground: it calls a replica, and no replica address was given.
+    /// Whether the command may fall back to a playground: it calls a replica, and has no address of one.
     pub may_use_playground: bool,
 }
 
@@ -37,19 +38,55 @@ pub struct ParsedCli {
 pub fn parse(words: Vec<OsString>) -> Result<ParsedCli, clap::Error> {
     let matches = help::add_to(command()).try_get_matches_from(expand_shorthands(join_node_names(words)))?;
     let path = || std::iter::successors(matches.subcommand(), |(_, matches)| matches.subcommand());
-    let cli = Cli::from_arg_matches(&matches)?;
+    let mut cli = Cli::from_arg_matches(&matches)?;
     let uses_replicas = match &cli.command {
         Command::Snapshot { command } => matches!(command, SnapshotCommand::Confirm { .. }),
-        Command::Etcd { .. } => false,
+        Command::Etcd { .. }
+        | Command::Init(_)
+        | Command::Install(_)
+        | Command::Host { .. }
+        | Command::Cert { .. }
+        | Command::Completions { .. } => false,
         Command::Fsck(store) => !store.are_given(),
         _ => true,
     };
+    let has_bundle = uses_replicas
+        && apply_bundle(&mut cli.global, &matches)
+            .map_err(|why| clap::Error::raw(clap::error::ErrorKind::InvalidValue, why + "\n"))?;
     Ok(ParsedCli {
         cli,
         dry_run: path().any(|(_, matches)| matches!(matches.try_get_one("dry-run"), Ok(Some(true)))),
         may_use_playground: uses_replicas
+            && !has_bundle
             && matches.value_source("metasrv") == Some(ValueSource::DefaultValue),
     })
+}
+
+/// Takes the missing addresses and TLS files from a bundle. Returns whether one applies.
+fn apply_bundle(global: &mut GlobalArgs, matches: &ArgMatches) -> Result<bool, String> {
+    // A bundle on the command line overrides the variables, which may be those of another cluster.
+    let is_named = global.bundle.is_some();
+    let is_given = |id: &str| match matches.value_source(id) {
+        Some(ValueSource::CommandLine) => true,
+        Some(ValueSource::EnvVariable) => !is_named,
+        _ => false,
+    };
+    let addresses =
+        Some(global.metasrv.join(",")).filter(|text| is_given("metasrv") && !clean(text).is_empty());
+    let TlsFlags { tls_ca, tls_certificate, tls_key } = &mut global.tls;
+    let mut paths = [("tls_ca", tls_ca), ("tls_certificate", tls_certificate), ("tls_key", tls_key)];
+    for (id, path) in &mut paths {
+        path.take_if(|path| !is_given(id) || path.as_os_str().is_empty());
+    }
+    let Some(bundle) = bundle::find(global.bundle.as_deref(), addresses.as_deref(), paths[0].1.is_some())?
+    else {
+        return Ok(false);
+    };
+    for ((_, path), file) in paths.into_iter().zip(bundle.files) {
+        path.get_or_insert(file);
+    }
+    global.metasrv = vec![addresses.unwrap_or(bundle.replicas)];
+    Ok(true)
 }
 
 /// Builds the clap definition, with aliases and `--dry-run` flags.

@@ -21,11 +21,12 @@ const WITHOUT_LEADER: &[&str] =
     &["leader", "standby", "ready/leader", "regions", "nodes", "failovers", "waiting", "procedures"];
 
 /// The findings that appear when replicas cannot read the store.
-const WITHOUT_STORE: &[&str] = &["ready/store", "ready/mirror", "standby", "mirrors", "backlog", "stored"];
+const WITHOUT_STORE: &[&str] =
+    &["ready/store", "ready/mirror", "standby", "mirrors", "backlog", "stored", "snapshot", "etcd_members"];
 
 /// The findings that appear when the store has lost its content.
 const WITHOUT_INSTALLATION: &[&str] =
-    &["other_installation", "ready/installation", "ready/mirror", "standby", "mirrors", "stored"];
+    &["other_installation", "ready/installation", "ready/mirror", "standby", "mirrors", "stored", "snapshot"];
 
 /// The root causes, most fundamental first. The first one that explains a finding takes it.
 const ROOT_CAUSES: &[RootCause] = &[
@@ -45,7 +46,7 @@ const ROOT_CAUSES: &[RootCause] = &[
     RootCause { topic: "record_unreadable", explains: &["stored"], prevents_leader: false },
     RootCause {
         topic: "nodes",
-        explains: &["regions", "waiting", "openings_fail", "restore_held"],
+        explains: &["regions", "waiting", "openings_fail", "restore_held", "room"],
         prevents_leader: false,
     },
     RootCause { topic: "failovers", explains: &["regions", "waiting"], prevents_leader: false },

@@ -1,10 +1,13 @@
 //! Collects the input of the `doctor` checks: each replica's own state, the leader's view of the datanodes,
 //! and a consistency check of the store.
 
-use futures_util::future::{join, join_all, join3};
+use std::time::SystemTime;
+
+use futures_util::future::{join, join_all, join4};
 use metasrv_client::{ClientError, NodeList};
 use metasrv_proto::admin::{
-    CheckStoreResponse, GetFailoverResponse, InspectReplicaResponse, ListProceduresResponse,
+    CheckStoreResponse, GetFailoverResponse, InspectReplicaResponse, InspectStoreResponse,
+    ListProceduresResponse,
 };
 use metasrv_settings::shell;
 
@@ -25,6 +28,10 @@ pub struct Evidence {
     pub procedures: Result<ListProceduresResponse, String>,
     /// The result of the store's consistency check.
     pub store: Result<CheckStoreResponse, String>,
+    /// The members of etcd, and the latest snapshot and backups.
+    pub store_report: Result<InspectStoreResponse, String>,
+    /// The expiry times of this command's own certificate and of its CA, each after its description.
+    pub own_certificates: Vec<(&'static str, SystemTime)>,
     /// The wanted number of followers of all regions, from a standby. `None` unless the leader's version has no
     /// followers and a standby's has.
     pub followers_on_standby: Option<Result<u64, String>>,
@@ -61,15 +68,33 @@ impl Evidence {
                 (Err(nobody()), Err(nobody()), Err(nobody()))
             }
         };
+        let outage = metasrv_report::verdict::etcd_cause(&survey).filter(|cause| cause.code == "etcd_silent");
+        let has_store = outage.map_or(Ok(()), |cause| Err(cause.text));
         let store = async {
-            match metasrv_report::verdict::etcd_cause(&survey).filter(|cause| cause.code == "etcd_silent") {
-                Some(cause) => Err(cause.text),
-                None => session.operations_with_half_time().check_store().await.map_err(error_text),
-            }
+            has_store.clone()?;
+            session.operations_with_half_time().check_store().await.map_err(error_text)
         };
-        let (inspected, store, followers_on_standby) =
-            join3(inspected, store, count_followers_on_standby(session, &survey)).await;
-        Ok(Evidence { inspected, nodes, failover, procedures, store, followers_on_standby, survey })
+        let store_report = async {
+            has_store.clone()?;
+            session.operations_with_half_time().inspect_store().await.map_err(error_text)
+        };
+        let (inspected, store, store_report, followers_on_standby) =
+            join4(inspected, store, store_report, count_followers_on_standby(session, &survey)).await;
+        let own_certificates = session.client.config().tls.iter().flat_map(|tls| {
+            [("your own certificate", tls.expires_at()), ("the CA's certificate", tls.authority_expires_at())]
+        });
+        let own_certificates = own_certificates.filter_map(|(name, end)| Some((name, end?))).collect();
+        Ok(Evidence {
+            inspected,
+            nodes,
+            failover,
+            procedures,
+            store,
+            store_report,
+            own_certificates,
+            followers_on_standby,
+            survey,
+        })
     }
 
     /// Returns the value of a setting on the first replica that responded, unless it is empty.

@@ -3,11 +3,13 @@
 //! A query that fails becomes a finding, and does not stop the other checks.
 
 mod causes;
+mod certificates;
 pub mod evidence;
 mod fencing;
 mod fleet;
 mod followers;
 mod replicas;
+mod resilience;
 mod screen;
 
 use metasrv_base::clock::wall_clock_ms;
@@ -51,8 +53,9 @@ impl CheckSeverity {
 pub struct CheckOutcome {
     /// The stable name of the check: `etcd`, `conditions`, `replicas`, `leader`, `standby`, `versions`,
     /// `ready`, `mirrors`, `space`, `certificates`, `backlog`, `clocks`, `configuration`, `log`, `regions`,
-    /// `nodes`, `fencing`, `port_probe`, `failovers`, `waiting`, `procedures`, `stored`, or `followers` (only
-    /// if followers are configured). A name can occur several times.
+    /// `nodes`, `fencing`, `port_probe`, `failovers`, `waiting`, `procedures`, `stored`, `etcd_members`,
+    /// `snapshot`, `backup` (for each bucket), `room` (for each storage), or `followers` (only if followers are
+    /// configured). A name can occur several times.
     pub check: &'static str,
     /// `ok`, `warning` (the cluster works, but is more vulnerable to the next fault) or `bad` (part of the
     /// cluster does not work).
@@ -174,7 +177,9 @@ pub async fn run(session: &Session) -> Result<(), Failure> {
 /// Evaluates all checks, and returns the results with the most severe first.
 pub fn run_checks(evidence: &Evidence, now_ms: u64) -> Vec<CheckOutcome> {
     let mut outcomes = replicas::check_replicas(evidence, now_ms);
+    outcomes.push(certificates::check_certificates(evidence, now_ms));
     outcomes.extend(fleet::check_fleet(evidence, now_ms));
+    outcomes.extend(resilience::check_resilience(evidence, now_ms));
     outcomes.extend(followers::check_followers(evidence));
     outcomes.extend(fencing::check_fencing(evidence));
     outcomes.extend(fencing::check_port_probes(evidence));

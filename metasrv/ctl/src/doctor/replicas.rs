@@ -20,8 +20,6 @@ const STALE_MS: u64 = 5_000;
 /// Time for which a missing replica is a fault. After that it is a warning, because it may have been removed
 /// on purpose.
 const MISSING_FAULT_MS: u64 = 60 * 60 * 1_000;
-/// Remaining certificate lifetime below which `doctor` warns. A week leaves time to replace the certificate.
-const EXPIRES_SOON_S: f64 = 7.0 * 24.0 * 60.0 * 60.0;
 /// Number of queued write-behind keys above which the store is not keeping up: about one heartbeat round of
 /// writes.
 const MAX_WRITE_BEHIND_KEYS: f64 = 10_000.0;
@@ -38,12 +36,7 @@ pub fn check_replicas(evidence: &Evidence, now_ms: u64) -> Vec<CheckOutcome> {
     ];
     judgements.extend(check_readiness(evidence));
     judgements.extend(check_conditions(evidence));
-    judgements.extend([
-        check_mirrors(evidence),
-        check_space(evidence),
-        check_certificates(evidence, now_ms),
-        check_backlog(evidence),
-    ]);
+    judgements.extend([check_mirrors(evidence), check_space(evidence), check_backlog(evidence)]);
     judgements.extend([check_clocks(evidence), check_configuration(evidence), check_log_filters(evidence)]);
     judgements
 }
@@ -261,7 +254,7 @@ fn check_mirrors(evidence: &Evidence) -> CheckOutcome {
 }
 
 /// Returns the name and metric value of each replica whose metric `name` satisfies `holds`.
-fn filter_by_metric<'a>(
+pub fn filter_by_metric<'a>(
     evidence: &'a Evidence,
     name: &'a str,
     holds: impl Fn(f64) -> bool + 'a,
@@ -292,34 +285,6 @@ fn check_space(evidence: &Evidence) -> CheckOutcome {
         }
         None => CheckOutcome::bad("space", what, Kind::StoreFailed.remedy()),
     }
-}
-
-fn check_certificates(evidence: &Evidence, now_ms: u64) -> CheckOutcome {
-    let now = std::time::Duration::from_millis(now_ms).as_secs_f64();
-    let ends =
-        filter_by_metric(evidence, "metasrv_tls_certificate_expiry_timestamp_seconds", |value| value > 0.0);
-    let remedy = "Replace the certificate and key files (docs/deploy/security.md). Replicas reload them without a restart.";
-    let expired: Vec<&str> = ends.iter().filter(|(_, end)| *end <= now).map(|(name, _)| *name).collect();
-    if !expired.is_empty() {
-        return CheckOutcome::bad("certificates", format!("expired on {}", format_list(&expired)), remedy);
-    }
-    let soon: Vec<&str> =
-        ends.iter().filter(|(_, end)| *end <= now + EXPIRES_SOON_S).map(|(name, _)| *name).collect();
-    if !soon.is_empty() {
-        return CheckOutcome::warning(
-            "certificates",
-            format!("expiring within a week on {}", format_list(&soon)),
-            remedy,
-        );
-    }
-    let has_warning =
-        evidence.survey.conditions().iter().any(|(_, it)| it.name == Kind::CertificateExpires.name());
-    let what = match ends.is_empty() {
-        _ if has_warning => "the warning certificate_expires names those that expire soon",
-        true => "TLS is off",
-        false => "valid for more than a week",
-    };
-    CheckOutcome::ok("certificates", what)
 }
 
 fn check_backlog(evidence: &Evidence) -> CheckOutcome {

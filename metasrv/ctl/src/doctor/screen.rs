@@ -10,8 +10,9 @@ use metasrv_report::verdict::CauseRow;
 
 use super::{CheckOutcome, CheckSeverity};
 
-/// The checks that are shown although they pass, because they determine how fast a failover is.
-const NOTED_CHECKS: [&str; 2] = ["fencing", "port_probe"];
+/// The checks that are shown although they pass, because they determine how fast a failover is, and what a
+/// restore would lose.
+const NOTED_CHECKS: [&str; 4] = ["fencing", "port_probe", "snapshot", "backup"];
 
 /// Maximum number of different descriptions that one finding lists.
 const MAX_DETAILS: usize = 3;

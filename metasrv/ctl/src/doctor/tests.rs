@@ -4,9 +4,9 @@ use metasrv_base::conditions::Kind;
 use metasrv_client::NodeList;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey};
 use metasrv_proto::admin::{
-    Assessment, Cause, CheckStoreResponse, Condition, FencingSummary, Finding, FollowerView,
-    GetFailoverResponse, InspectReplicaResponse, ListProceduresResponse, LogFilter, Member, MissingMember,
-    Node, ProcedureView, ReplicaCheck, ReplicaSetting, StuckRegion,
+    Assessment, BackupRecord, Cause, CheckStoreResponse, Condition, EtcdMember, FencingSummary, Finding,
+    FollowerView, GetFailoverResponse, InspectReplicaResponse, InspectStoreResponse, ListProceduresResponse,
+    LogFilter, Member, MissingMember, Node, ProcedureView, ReplicaCheck, ReplicaSetting, StuckRegion,
 };
 
 use super::*;
@@ -14,6 +14,8 @@ use crate::cli::Format;
 use crate::output::render_json;
 use crate::survey::Survey;
 use crate::survey::tests::{reachable_replica, survey_of_versions, unreachable_replica};
+
+mod checklist;
 
 const NOW_MS: u64 = 1_700_000_000_000;
 
@@ -59,6 +61,14 @@ fn healthy() -> Evidence {
         failover: Ok(GetFailoverResponse { verdict: "proceed".to_owned(), ..Default::default() }),
         procedures: Ok(ListProceduresResponse::default()),
         store: Ok(CheckStoreResponse { revision: 9, records: 20, findings: Vec::new() }),
+        store_report: Ok(InspectStoreResponse {
+            etcd_members: ["e1", "e2", "e3"]
+                .map(|name| EtcdMember { name: name.to_owned(), ..Default::default() })
+                .to_vec(),
+            snapshot: Some(BackupRecord { finished_at_ms: NOW_MS, ..Default::default() }),
+            backups: Vec::new(),
+        }),
+        own_certificates: Vec::new(),
         followers_on_standby: None,
     }
 }

@@ -17,7 +17,7 @@ use metasrv_base::config::setting::StoreFlags;
 use metasrv_base::format::format_count;
 use metasrv_settings::shell::quote;
 use metasrv_store::snapshot::file::{self, Digest, FileError};
-use metasrv_store::snapshot::{Snapshot, TakeError};
+use metasrv_store::snapshot::{Snapshot, TakeError, latest};
 
 use crate::cli::{Format, GlobalArgs, SnapshotCommand};
 use crate::exit::{Exit, Failure};
@@ -50,16 +50,30 @@ async fn save(path: &Path, flags: &StoreFlags, format: Format) -> Result<(), Fai
             "Finish the restore first: run `metactl snapshot restore` again with the same file.",
         ),
     })?;
-    if path == Path::new(STDIO) {
-        return write_to_stdout(&snapshot);
+    let file = if path == Path::new(STDIO) {
+        write_to_stdout(&snapshot)?;
+        "standard output".to_owned()
+    } else {
+        write_to_file(path, &snapshot, format)?;
+        std::path::absolute(path).as_deref().unwrap_or(path).display().to_string()
+    };
+    let place = format!("{file} on {}", rustix::system::uname().nodename().to_string_lossy());
+    if let Err(error) = latest::write(opened.store.as_ref(), &opened.keys, "", &place).await {
+        print_stderr(&format!(
+            "warning: the snapshot is saved, but `metactl doctor` will not know of it: {error}"
+        ));
     }
+    Ok(())
+}
+
+fn write_to_file(path: &Path, snapshot: &Snapshot, format: Format) -> Result<(), Failure> {
     print_stderr(&format!(
         "writing {} to {}, then verifying the file",
         format_count(snapshot.records.len(), "record"),
         path.display()
     ));
-    let (bytes, digest) = file::write(path, &snapshot).map_err(file_failure)?;
-    print_summary(&SnapshotSummary::from_snapshot(path, &snapshot, bytes, &digest), format)
+    let (bytes, digest) = file::write(path, snapshot).map_err(file_failure)?;
+    print_summary(&SnapshotSummary::from_snapshot(path, snapshot, bytes, &digest), format)
 }
 
 /// Writes a snapshot to stdout, and its summary to stderr.

@@ -24,6 +24,7 @@ mod replica;
 mod routes;
 mod shutdown;
 mod standby_view;
+mod store_report;
 mod store_wrapper;
 mod supervisor;
 mod tasks;
@@ -228,7 +229,12 @@ fn build_services(
     parts.tasks.spawn("overview publisher", overview.publish(Arc::clone(&admin)));
     let overview = OverviewServer::with_interceptor(overview, shared.admission.readers());
     let recoverer = Arc::new(recover::Recoverer::new(Arc::clone(&shared), Arc::clone(&store), keys.clone()));
-    let operations = OperationsService::new(Arc::clone(&shared), store, keys.clone(), Arc::clone(&recoverer));
+    let operations = OperationsService::new(
+        Arc::clone(&shared),
+        (store, parts.etcd.clone()),
+        keys.clone(),
+        Arc::clone(&recoverer),
+    );
     let inspection = InspectionService::new(name.clone(), Arc::clone(&shared), health, process);
     let supervisor = SupervisorService::new(Arc::clone(&shared), recoverer);
     parts.tasks.spawn("stop notice relay", supervisor.relay());

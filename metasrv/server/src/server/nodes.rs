@@ -139,6 +139,7 @@ pub async fn list_nodes(
                 takes_followers: entry.takes_followers == Some(true),
                 port_probe: if is_judged { leader.port_probe_name(&entry) } else { "" }.to_owned(),
                 commit: String::clone(&entry.commit),
+                storage_is_bucket: entry.storage_info.is_bucket,
             };
             (key, node)
         })

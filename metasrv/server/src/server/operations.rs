@@ -22,12 +22,13 @@ use metasrv_proto::admin::{
     DecommissionNodeRequest, DecommissionNodeResponse, DrainNodeRequest, DrainNodeResponse,
     DropRegionRequest, DropRegionResponse, ExplainRegionRequest, ExplainRegionResponse, FencingRequest,
     FencingResponse, GetBalanceRequest, GetBalanceResponse, GetFailoverRequest, GetFailoverResponse,
-    ListEventsRequest, ListEventsResponse, ListProceduresRequest, ListProceduresResponse,
-    MigrateRegionRequest, MigrateRegionResponse, RebalanceRequest, RebalanceResponse, RecoverRequest,
-    RecoverResponse, RetryRegionsRequest, RetryRegionsResponse, SetBalanceRequest, SetFailoverRequest,
-    SetFollowersRequest, SetFollowersResponse, SetMaintenanceRequest, StatsRecord, UnpinRegionsRequest,
-    UnpinRegionsResponse,
+    InspectStoreRequest, InspectStoreResponse, ListEventsRequest, ListEventsResponse, ListProceduresRequest,
+    ListProceduresResponse, MigrateRegionRequest, MigrateRegionResponse, RebalanceRequest, RebalanceResponse,
+    RecordBackupRequest, RecordBackupResponse, RecoverRequest, RecoverResponse, RetryRegionsRequest,
+    RetryRegionsResponse, SetBalanceRequest, SetFailoverRequest, SetFollowersRequest, SetFollowersResponse,
+    SetMaintenanceRequest, StatsRecord, UnpinRegionsRequest, UnpinRegionsResponse,
 };
+use metasrv_store::etcd::connection::Members;
 use metasrv_store::schema::keys::Keys;
 use metasrv_store::schema::record;
 use metasrv_store::snapshot::check;
@@ -36,7 +37,7 @@ use tonic::{Request, Response, Status};
 
 use super::admin::MAX_GROUP_BYTES;
 use super::recover::Recoverer;
-use super::{grpc_status, history};
+use super::{grpc_status, history, store_report};
 use crate::heartbeat::service::ReplicaState;
 
 /// Number of a region's latest events included in an `ExplainRegion` response.
@@ -52,6 +53,7 @@ const MAX_SELECTED_REGIONS: usize = 1_000;
 pub struct OperationsService {
     shared: Arc<ReplicaState>,
     store: Arc<dyn Store>,
+    etcd: Option<Members>,
     keys: Keys,
     recoverer: Arc<Recoverer>,
 }
@@ -60,11 +62,11 @@ impl OperationsService {
     /// Creates the service from the replica's shared state and its store.
     pub fn new(
         shared: Arc<ReplicaState>,
-        store: Arc<dyn Store>,
+        (store, etcd): (Arc<dyn Store>, Option<Members>),
         keys: Keys,
         recoverer: Arc<Recoverer>,
     ) -> OperationsService {
-        OperationsService { shared, store, keys, recoverer }
+        OperationsService { shared, store, etcd, keys, recoverer }
     }
 
     async fn send_command<R: Command>(
@@ -337,6 +339,22 @@ impl Operations for OperationsService {
     ) -> Result<Response<CheckStoreResponse>, Status> {
         let result = check::check_store(self.store.as_ref(), &self.keys).await;
         grpc_status::count_and_respond(&self.shared, "check_store", result)
+    }
+
+    async fn inspect_store(
+        &self,
+        _: Request<InspectStoreRequest>,
+    ) -> Result<Response<InspectStoreResponse>, Status> {
+        let result = store_report::inspect(self.store.as_ref(), self.etcd.as_ref(), &self.keys).await;
+        grpc_status::count_and_respond(&self.shared, "inspect_store", result)
+    }
+
+    async fn record_backup(
+        &self,
+        request: Request<RecordBackupRequest>,
+    ) -> Result<Response<RecordBackupResponse>, Status> {
+        let result = store_report::record_backup(self.store.as_ref(), &self.keys, request.into_inner()).await;
+        grpc_status::count_and_respond(&self.shared, "record_backup", result)
     }
 }
 

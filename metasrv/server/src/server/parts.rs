@@ -68,6 +68,8 @@ pub struct ReplicaParts {
     pub disruption: Arc<Mutex<Disruption>>,
     /// The standby's copy of the stored state. `None` in embedded mode.
     pub mirror: Option<Mirror>,
+    /// The members of etcd. `None` in embedded mode, and before the start.
+    pub etcd: Option<Members>,
     /// The route table, which maps each region to its datanode.
     pub routes: RouteTable,
     /// This replica's leader state. `None` on a standby.
@@ -131,6 +133,7 @@ impl ReplicaParts {
             (Arc::new(installations), Arc::new(advertised), BackgroundTasks::default());
         ReplicaParts {
             disruption: Arc::default(),
+            etcd: None,
             config,
             clock,
             metrics,
@@ -194,6 +197,7 @@ impl ReplicaParts {
                     cluster: Arc::new(Cluster::new(self.keys.clone())),
                 };
                 let joined = self.start_with_etcd(&members, lens);
+                self.etcd = Some(members);
                 joined.map(Some).map_err(|error| ServeError::Endpoints(error.to_string()))
             }
             StoreConfig::Embedded { dir } => self.start_embedded(&dir, shutdown).await,

@@ -33,7 +33,7 @@ pub(super) fn check(statuses: &[(String, StatusResponse)], found: &Conditions, n
 
 /// Describes the known bugs of an etcd version. Returns `None` if there are none, or the version cannot be
 /// parsed.
-fn known_bugs(version: &str) -> Option<String> {
+pub fn known_bugs(version: &str) -> Option<String> {
     let mut numbers = version.split(['.', '-', '+']).map(str::parse);
     let (Some(Ok(major)), Some(Ok(minor)), Some(Ok(patch))) =
         (numbers.next(), numbers.next(), numbers.next())

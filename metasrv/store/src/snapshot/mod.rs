@@ -10,6 +10,7 @@ pub mod changes;
 pub mod check;
 pub mod file;
 pub mod floors;
+pub mod latest;
 pub mod rejoin;
 pub mod replicas;
 pub mod restore;

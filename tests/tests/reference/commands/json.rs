@@ -83,7 +83,20 @@ const OUTPUTS: &[(&[&str], Shape, &str)] = &[
 ];
 
 /// Commands that print no struct. The introduction of the page describes their output.
-const WITHOUT_STRUCT: [&str; 4] = ["console", "logs", "cert dev", "completions"];
+const WITHOUT_STRUCT: [&str; 12] = [
+    "console",
+    "logs",
+    "completions",
+    "init",
+    "install",
+    "host add",
+    "host replace",
+    "host remove",
+    "host update",
+    "cert issue",
+    "cert renew",
+    "cert dev",
+];
 
 /// A struct that derives `Serialize`.
 struct Object {
@@ -155,6 +168,10 @@ impl Objects {
     }
 
     fn add(&mut self, root: &Path, path: &str) {
+        // Its structs are files, not output.
+        if path == "ctl/src/setup" {
+            return;
+        }
         if let Ok(entries) = std::fs::read_dir(root.join(path)) {
             for entry in entries {
                 self.add(root, &format!("{path}/{}", entry.unwrap().file_name().display()));
