@@ -33,9 +33,9 @@ include tools/proof.mk tools/upgrade.mk
 
 .PHONY: help build run check reference docs package crates dashboard-picture bench scale chaos mutants coverage \
 	test test-all test-deep test-rest quick-tests build-rest rest-tests other-tests doc-tests \
-	deep-tools deep-tools-tests deep-tools-machines deep-tools-install tools-tests \
-	tools-tests-programs tools-machines-programs tools-install-programs \
-	test-manual test-install test-machines test-current-etcd test-export test-compose debug-compose test-kubernetes test-package \
+	deep-tools deep-tools-tests deep-tools-machines deep-tools-old-manual deep-tools-install deep-tools-features tools-tests \
+	tools-tests-programs tools-machines-programs tools-old-manual-programs tools-install-programs tools-features-programs \
+	test-manual test-install test-machines machines-pages machines-old-manual test-current-etcd test-export test-compose debug-compose test-kubernetes test-package \
 	lint lint-format lint-clippy lint-small-datanode lint-python lint-page fmt fmt-page \
 	etcd current-etcd postgres chromium nginx curl lint-tools page-tools zookeeper deploy-tools helm s3 python-example promtool mdbook
 
@@ -44,7 +44,7 @@ help:
 	@echo '  make run                run a cluster on this machine; ARGS="--embedded" needs no etcd, ARGS="--for 20s" stops by itself'
 	@echo '  make build              build metasrv, metactl and datanode into target/debug'
 	@echo '  make docs               build the manual as a site with search, into target/docs'
-	@echo '  make package            build a Debian package and a tar archive into target/dist'
+	@echo '  make package            build a Debian package, a tar archive and static programs into target/dist'
 	@echo '  make crates             run cargo package for every public crate'
 	@echo 'Test (tests/README.md)'
 	@echo '  make test               run the unit tests, six simulations and the core tests on a real etcd; needs no root'
@@ -55,10 +55,10 @@ help:
 	@echo 'Parts of these, and other tests'
 	@echo '  make test-manual        run the commands of the README and the tutorials, and check the links of the site'
 	@echo '  make test-install       install the last commit from a git URL, as the README says (root, apt-get)'
-	@echo '  make test-machines      follow the install, scale and backup pages in containers (root, Docker)'
+	@echo '  make test-machines      follow the how-to pages in containers, and upgrade a cluster of 0d3ef40 (root, Docker)'
 	@echo '  make test-compose       run deploy/compose and examples/accounts in containers (Docker); ARGS="--tool docker-compose"'
 	@echo '  make test-kubernetes    run the overlays and the chart on real clusters (root, Docker); ARGS=dev runs one case'
-	@echo '  make test-package       install the package and the archive in containers, and kill a datanode under a writer'
+	@echo '  make test-package       run the package, the archive and the static programs in containers'
 	@echo '  make test-upgrade       run this build beside each released commit, and a rolling upgrade; BASE=COMMIT picks one'
 	@echo '  make test-current-etcd  run the election, failover and etcd tests on a current etcd release'
 	@echo '  make test-export        test the export of traces, which is behind a Cargo feature'
@@ -134,20 +134,29 @@ doc-tests:
 	@$(TESTS) plain --workspace --doc
 
 deep-tools:
-	@$(PARTS) deep-tools-tests deep-tools-machines deep-tools-install
+	@$(PARTS) deep-tools-tests deep-tools-machines deep-tools-old-manual deep-tools-install deep-tools-features
 
 # The parts of `tools`, for .ci/run.
 deep-tools-tests:
 	@$(PARTS) tools-tests
 
 deep-tools-machines:
-	@$(PARTS) test-machines test-export lint-small-datanode
+	@$(PARTS) machines-pages
+
+deep-tools-old-manual:
+	@$(PARTS) machines-old-manual
 
 deep-tools-install:
 	@$(PARTS) test-install
 
-# Only `make test-install` can compile ahead, because it has a target directory of its own.
-tools-tests-programs tools-machines-programs:
+deep-tools-features:
+	@$(PARTS) test-export lint-small-datanode
+
+# Only parts with a target directory of their own can compile ahead.
+tools-tests-programs tools-machines-programs tools-features-programs:
+
+tools-old-manual-programs:
+	@$(MAKE) upgrade-programs BASE=0d3ef40
 
 tools-install-programs:
 	python3 tests/manual/install.py --build-only
@@ -170,10 +179,14 @@ test-install:
 HAS_DOCKER := docker info >/dev/null 2>&1
 HAS_S3 := [ -x $(TARGET)/s3/bin/minio ]
 
-# Follows docs/deploy/machines.md and the other how-to pages in containers.
-test-machines: export METASRV_BIN_DIR := $(TARGET)/debug
-test-machines: etcd s3
-	@if [ "$$(id -u)" = 0 ] && $(HAS_DOCKER) && $(HAS_S3); then $(CARGO) programs && python3 tests/manual/machines.py $(ARGS); \
+test-machines: machines-pages machines-old-manual
+
+# The first follows docs/deploy/machines.md and the other how-to pages in containers. The second installs a cluster by the manual of
+# 0d3ef40, and upgrades it.
+machines-pages machines-old-manual: export METASRV_BIN_DIR := $(TARGET)/debug
+machines-pages machines-old-manual: machines-%: etcd s3
+	@if [ "$$(id -u)" = 0 ] && $(HAS_DOCKER) && $(HAS_S3); then $(CARGO) programs && \
+		$(if $(filter old-manual,$*),$(MAKE) tools-old-manual-programs &&) python3 tests/manual/machines.py $* $(ARGS); \
 	else $(SKIP) $@ 'it needs root, a Docker engine and an S3 server (make s3)'; fi
 
 # Rewrites the generated sections of the reference pages.

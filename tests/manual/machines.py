@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
-"""Follows the manual's pages on machines: install, add a datanode, replace a machine, back up, restore, upgrade.
+"""Follows the manual's pages on machines: install, replace a machine, add one, renew, back up, restore, upgrade.
 
-    METASRV_BIN_DIR=target/debug python3 tests/manual/machines.py [--verbose]
+    METASRV_BIN_DIR=target/debug python3 tests/manual/machines.py pages|old-manual [--verbose]
+
+`old-manual` instead installs a cluster by the manual of 0d3ef40, and upgrades it. `make test-machines` runs both.
 
 Needs root, Docker, and `make etcd s3`. Each `sh` and `console` block runs as it stands, and must have a comment
 `<!-- test: OPTIONS -->`:
@@ -11,246 +13,206 @@ Needs root, Docker, and `make etcd s3`. Each `sh` and `console` block runs as it
     retry          each command is repeated until it succeeds and its output matches
     complete       the output has no more lines than the page shows
     exit=CODE,…    the allowed exit codes; 0 by default
-    name=NAME      lets other blocks refer to this one
-    repeat=NAME,…  the page sends the reader to these blocks first
+    name=NAME      lets the test run this block again
     before=EVENT,… what happens first, and is no command of the page: see `Manual.events`
+    after=EVENT,…  the same, after the block
     skip=REASON    the block does not run
 
 After each page, and at `before=check-keys`, the test writes more keys and reads back every key that it has written.
 """
 
 import argparse
-import os
-import shutil
+import dataclasses
 import signal
 import sys
 import tempfile
 import time
 import traceback
-from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from machines_hosts import Failure, Machine, Network, make_image, retry, run
-from pages import ROOT, Block, Step, first_missing_line, read_blocks
+from machines_hosts import Failure, Network, retry
+from machines_manual import CLUSTER, TARGET, Manual, build_packages
+from pages import read_blocks
 
-TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
-PROGRAMS = Path(os.environ.get("METASRV_BIN_DIR", TARGET / "debug")).resolve()
-CLUSTER = ["db1", "db2", "db3"]
-BUCKET_HOST = "s3.example.com"
-KEYS_PER_PAGE = 8
+MAX_INSTALL_COMMANDS = 10
+OLD = TARGET / "upgrade/0d3ef40"
+HOSTS = ",".join(CLUSTER)
 
-# Each page needs the cluster that the earlier ones leave.
-PAGES = [
-    "deploy/machines",
-    "deploy/security",
-    "operate/monitoring",
-    "operate/maintenance",
-    "operate/backup",
-    "operate/upgrade",
+# The blocks of the installation guide of 0d3ef40: the end of the page's name, the block's number, and where it runs.
+OLD_BLOCKS = [
+    ("", 3, "workstation"),
+    ("", 4, HOSTS),
+    *[("-certificates", number, "workstation") for number in (1, 2, 3, 5)],
+    ("-etcd", 1, HOSTS),
+    ("-etcd", 2, HOSTS),
+    ("-etcd", 3, "workstation"),
+    ("-metasrv", 1, HOSTS),
+    ("-metasrv", 2, "workstation"),
+    ("-metasrv", 4, HOSTS),
+    ("-metasrv", 6, HOSTS),
+    ("-metasrv", 7, "workstation"),
+    ("-metasrv", 8, "workstation"),
 ]
 
-# The access key is the placeholder of the pages. MinIO takes each directory for a bucket.
-START_BUCKET = """
-mkdir -p /var/lib/s3/my-bucket /root/certificates
-cp /mnt/s3.pem /root/certificates/public.crt
-cp /mnt/s3.key /root/certificates/private.key
-systemd-run --unit minio -E HOME=/root -E MINIO_UPDATE=off -E MINIO_BROWSER=off \\
-    -E MINIO_ROOT_USER=my-access-key -E MINIO_ROOT_PASSWORD=my-secret-key \\
-    /mnt/minio server --quiet --address :443 --certs-dir /root/certificates /var/lib/s3
+# The clone after `make package`. The page's command finds the etcd that it would download.
+PREPARE_WORKSTATION = """
+mkdir -p metasrv/target/dist metasrv/tools etcd/usr/bin
+ln -s /mnt/*.deb metasrv/target/dist/
+ln -s /mnt/install-etcd.sh metasrv/tools/
+ln -s /mnt/etcd etcd/usr/bin/
 """
+SEND = "scp -r metasrv/target/dist/metasrv_*.deb etcd/usr/bin/etcd cluster/hosts/{} root@{}:"
+# dpkg puts a newer sample beside an edited file.
+SETTINGS = "find /etc/metasrv /etc/systemd/system -type f ! -name '*.dpkg-dist' -exec sha256sum {} + | sort"
+
+Stage = tuple[str, Callable[[], object]]
 
 
-def in_parallel(tasks: Iterable[Callable[[], object]]) -> None:
-    """Runs all tasks to their end, then raises the first error."""
-    with ThreadPoolExecutor(max_workers=16) as pool:
-        for future in [pool.submit(task) for task in tasks]:
-            future.result()
+def count_commands() -> None:
+    """Counts the installation page's commands from the built package to the key that is read."""
+    blocks = read_blocks("docs/deploy/machines.md")
+    lines = [
+        line for block in blocks for step in block.steps() for line in step.command.replace("\\\n", "").splitlines()
+    ]
+    typed = lines[lines.index("make package") + 1 : lines.index("datanode get --keyspace users ada") + 1]
+    # A loop repeats one command for each host.
+    commands = [line.partition("; do ")[2].removesuffix("; done") or line for line in typed]
+    if len(commands) > MAX_INSTALL_COMMANDS or any(mark in line for line in commands for mark in ";|&"):
+        raise Failure(f"the page has more than {MAX_INSTALL_COMMANDS} commands: {commands}")
+    if any("openssl" in line for line in lines):
+        raise Failure("the page uses openssl")
+    print(f"figure install_commands {len(commands)} commands")
 
 
-def singular(text: str) -> str:
-    """Hides a plural that depends on the version of etcd: an old one causes one warning."""
-    return text.replace(" warnings.", " warning.")
+def follow(manual: Manual, page: str) -> None:
+    manual.run_page(page)
+    manual.check_keys()
 
 
-def build_packages(files: Path) -> None:
-    run("sh", ROOT / "deploy/package/build.sh", PROGRAMS, files, env={"PACKAGE_GZIP_LEVEL": "1"})
+def require_no_finding(manual: Manual) -> None:
+    clean = "report=$(metactl doctor); echo \"$report\"; [[ $report == *'0 faults, 0 warnings'* ]]"
+    retry(lambda: manual["workstation"].check(clean))
 
 
-def fetch_etcd(files: Path) -> None:
-    """Provides an etcd of the version that the pages ask for, or else the one that the other tests use."""
-    etcd = TARGET / "current-etcd/usr/bin/etcd"
-    try:
-        run("sh", ROOT / "tools/install-etcd.sh", "--current", TARGET / "current-etcd")
-    except Failure as failure:
-        print(f"note: using the etcd of `make etcd`, because {failure}")
-        etcd = Path(shutil.which("etcd") or TARGET / "etcd/usr/bin/etcd")
-    shutil.copy(etcd, files)
+def refuse_bad_installs(manual: Manual) -> None:
+    """Makes the mistakes that an operator can make on a new machine. None may change it."""
+    manual.boot("db5")
+    manual["workstation"].check("metactl host replace db3 --with db5")
+    manual["workstation"].check(SEND.format("{db1,db5}", "db5"))
+    db5 = manual["db5"]
+    db5.check("dpkg -i metasrv_*.deb")
+    db5.check("printf '#!/bin/sh\\necho etcd Version: 3.5.9\\n' >old-etcd; chmod +x old-etcd")
+    before = db5.check(SETTINGS)
+    for damage, arguments, message in [
+        ("true", "db1 --etcd etcd", "this bundle is for db1, which is not an address of this machine"),
+        ("true", "copy", "the package has no etcd"),
+        ("true", "copy --etcd old-etcd", "etcd 3.5.9 has known bugs"),
+        ("cp db1/tls/replica.key copy/tls/", "copy --etcd etcd", "replica.pem cannot be used"),
+        ("sed -i s/my-secret-key/typo/ copy/datanode.env", "copy --etcd etcd", "datanode.env does not work"),
+        ("echo 'region-lease = 5' >>copy/metasrv.toml", "copy --etcd etcd", "metasrv.toml does not work"),
+        ("true", "copy --etcd etcd", "the etcd member db3, which is still running"),
+    ]:
+        db5.check(f"rm -rf copy; cp -r db5 copy; {damage}")
+        code, output = db5.execute(f"metactl install {arguments}")
+        if code == 0 or message not in output or db5.check(SETTINGS) != before:
+            raise Failure(f"expected `{message}` and no change, but the exit code is {code}:\n{output}")
 
 
-def prepare_bucket(files: Path) -> None:
-    """Provides MinIO, and a certificate for it from an authority that stands in for a public one."""
-    shutil.copy(TARGET / "s3/bin/minio", files)
-    new = ["openssl", "req", "-x509", "-config", "/dev/null", "-noenc"]
-    new += ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
-    ca, key = files / "public-ca.pem", files / "public-ca.key"
-    run(*new, "-subj", "/CN=public", "-keyout", key, "-out", ca, "-addext", "basicConstraints=critical,CA:TRUE")
-    new += ["-subj", "/CN=s3", "-addext", f"subjectAltName=DNS:{BUCKET_HOST}"]
-    run(*new, "-CA", ca, "-CAkey", key, "-keyout", files / "s3.key", "-out", files / "s3.pem")
+def replace_under_another_name(manual: Manual) -> None:
+    manual.lose("db3")
+    manual["db5"].check("metactl install db5 --etcd etcd")
+    manual.run_block(manual.named["install-all"])
+    manual["db1"].check("grep -x 'balance-delay = \"30s\"' /etc/metasrv/metasrv.toml")
+    manual["db1"].check("grep -x DATANODE_ZONE=rack-1 /etc/metasrv/datanode.env")
+    manual.check_keys()
+    manual.run_block(manual.named["first-backup"])
+    retry(lambda: manual["workstation"].check("metactl rebalance --wait"))
+    require_no_finding(manual)
 
 
-class Manual:
-    """Runs pages on the machines of a network, and remembers the keys that the cluster must have."""
+def page_stages(manual: Manual) -> list[Stage]:
+    """Each page needs the cluster that the earlier ones leave."""
 
-    def __init__(self, network: Network, verbose: bool) -> None:
-        self.network = network
-        self.verbose = verbose
-        self.named: dict[str, Block] = {}
-        self.keys = {"ada": "1815"}
-        self.events: dict[str, Callable[[], object]] = {
-            "check-keys": self.check_keys,
-            "lose-db2": self.lose_db2,
-            "boot-db2": partial(self.boot, "db2"),
-            "start-replica-on-db4": lambda: self.run_on("db4", self.named["replica"]),
-            "lose-etcd": self.lose_etcd,
-            "wait-for-etcd": lambda: self.run_on("workstation", self.named["etcd-health"]),
-            "read-keys-of-drill": partial(self.read_keys, "spare"),
-            "rolling-restart": self.rolling_restart,
-        }
+    def prepare() -> None:
+        manual.boot_all([*CLUSTER, "db4", "workstation", "spare", "trial"])
+        manual["workstation"].check(PREPARE_WORKSTATION)
+        manual["trial"].check("ln -s /mnt/*.deb .")
+        manual["spare"].check("ln -s /mnt/*.tar.gz .")
 
-    def __getitem__(self, host: str) -> Machine:
-        return self.network.machines[host]
+    def pages(*names: str) -> list[Stage]:
+        return [(f"docs/{name}.md", partial(follow, manual, name)) for name in names]
 
-    def boot(self, host: str) -> None:
-        """Starts a machine as the pages expect to find it."""
-        machine = self.network.boot(host)
-        machine.check("cat /mnt/public-ca.pem >>/etc/ssl/certs/ca-certificates.crt")
-        if host.startswith("db"):
-            machine.check(f"id={host.removeprefix('db')}")
-        if host == BUCKET_HOST:
-            machine.check(START_BUCKET)
-            retry(lambda: machine.check(f"curl -fsS https://{BUCKET_HOST}/minio/health/cluster"))
-
-    def hand_out_files(self) -> None:
-        """Puts the downloads where the pages tell the reader to put them."""
-        self["workstation"].check("mkdir cluster; cd cluster; ln -s /mnt/*.deb /mnt/etcd /usr/bin/etcdctl .")
-        self["trial"].check("ln -s /mnt/*.deb .")
-        self["spare"].check("ln -s /mnt/*.tar.gz .")
-
-    def run_page(self, page: str) -> None:
-        for block in read_blocks(f"docs/{page}.md"):
-            if not block.steps() or "skip" in block.options:
-                continue
-            if "on" not in block.options:
-                raise Failure(f"{block.location}: the block needs a comment with `on` or `skip`")
-            if "name" in block.options:
-                self.named[block.options["name"]] = block
-            for event in filter(None, block.options.get("before", "").split(",")):
-                self.events[event]()
-            tasks = [partial(self.run_on, host, block) for host in block.options["on"].split(",")]
-            if "serial" in block.options:
-                for task in tasks:
-                    task()
-            else:
-                in_parallel(tasks)
-
-    def run_on(self, host: str, block: Block) -> None:
-        for name in filter(None, block.options.get("repeat", "").split(",")):
-            self.run_on(host, self.named[name])
-        for step in block.steps():
-            retry(partial(self.run_step, host, block, step), seconds=90 if "retry" in block.options else 0)
-
-    def run_step(self, host: str, block: Block, step: Step) -> None:
-        started = time.monotonic()
-        code, output = self[host].execute(step.command)
-        transcript = f"{block.location} on {host} ({time.monotonic() - started:.1f} s)\n$ {step.command}\n{output}"
-        if self.verbose:
-            print(transcript)
-        if str(code) not in block.options.get("exit", "0").split(","):
-            raise Failure(f"exit code {code} at {transcript}")
-        if (missing := first_missing_line(list(map(singular, step.output)), singular(output))) is not None:
-            raise Failure(f"the page shows a line that the output lacks:\n{missing}\nat {transcript}")
-        if "complete" in block.options and len(output.splitlines()) != len(step.output):
-            raise Failure(f"the output has more lines than the page shows at {transcript}")
-
-    def write_keys(self) -> None:
-        new = {f"key-{len(self.keys) + n}": f"value-{len(self.keys) + n}" for n in range(KEYS_PER_PAGE)}
-        pairs = " ".join(f"{key} {value}" for key, value in new.items())
-        self["workstation"].check(f"echo {pairs} | xargs -n 2 -P 4 datanode put --keyspace users")
-        self.keys |= new
-
-    def read_keys(self, host: str) -> None:
-        lines = self[host].check("datanode scan --keyspace users").splitlines()
-        if different := set(lines) ^ {f"{key}\t{value}" for key, value in self.keys.items()}:
-            raise Failure(f"{host}: these pairs are missing or unexpected: {sorted(different)}")
-
-    def check_keys(self) -> None:
-        self.write_keys()
-        self.read_keys("workstation")
-
-    def rolling_restart(self) -> None:
-        self.run_on("db1", self.named["restart-replica"])
-        for host in CLUSTER[:2]:
-            self.run_on(host, self.named["restart-datanode"])
-
-    def lose_db2(self) -> None:
-        """Destroys db2 while its replica leads, which is the worst case."""
-        workstation = self["workstation"]
-        retry(lambda: workstation.check("metactl leader show | grep -w db2 || metactl leader transfer --to db2"))
-        self.network.destroy("db2")
-        retry(lambda: workstation.check("metactl node list | grep -E '^2 .* lost '"))
-        workstation.check("metactl wait --for healthy --timeout 90s")
-        self.write_keys()
-
-    def lose_etcd(self) -> None:
-        """Splits a region, so that the snapshot has stale key ranges. Then deletes etcd's data on all machines."""
-        self["workstation"].check("metactl keyspace split users --at ada --wait --timeout 90s")
-        self.write_keys()
-        lose = "systemctl stop --no-block etcd; systemctl kill -s KILL etcd || true; systemctl stop etcd"
-        in_parallel(partial(self[host].check, f"{lose}; rm -r /var/lib/etcd/member") for host in CLUSTER)
+    return [
+        ("the number of commands", count_commands),
+        ("the machines", prepare),
+        *pages("deploy/machines"),
+        ("the writer starts", manual.start_writer),
+        *pages("operate/maintenance", "deploy/security", "operate/monitoring"),
+        ("no write is lost", manual.stop_writer),
+        ("doctor has no finding", partial(require_no_finding, manual)),
+        *pages("operate/backup", "operate/upgrade"),
+        ("a bad installation changes nothing", partial(refuse_bad_installs, manual)),
+        ("a machine with another name", partial(replace_under_another_name, manual)),
+    ]
 
 
-def follow_pages(network: Network, verbose: bool, passed: list[str]) -> None:
-    """Appends each page to `passed` when it has worked. Stops at the first failure: later pages need earlier ones."""
-    manual = Manual(network, verbose)
-    hosts = [*CLUSTER, "db4", "workstation", "spare", "trial", BUCKET_HOST]
-
-    def boot_all() -> None:
-        make_image()
-        in_parallel(partial(manual.boot, host) for host in hosts)
-
-    started = time.monotonic()
-    prepare_bucket(network.files)
-    in_parallel([boot_all, partial(build_packages, network.files), partial(fetch_etcd, network.files)])
-    manual.hand_out_files()
-    print(f"{len(hosts)} machines are up ({time.monotonic() - started:.0f} s)")
-    for page in PAGES:
-        started = time.monotonic()
-        manual.run_page(page)
+def old_manual_stages(manual: Manual) -> list[Stage]:
+    def install() -> None:
+        old_packages = partial(build_packages, OLD / "source", OLD / "debug", manual.network.files / "old")
+        manual.boot_all([*CLUSTER, "workstation"], old_packages)
+        manual["workstation"].check("mkdir cluster; cd cluster; ln -s /mnt/old/*.deb /mnt/etcd /usr/bin/etcdctl .")
+        for number, host in enumerate(CLUSTER, 1):
+            manual[host].check(f"id={number}")
+        for page, number, hosts in OLD_BLOCKS:
+            block = read_blocks(f"{OLD}/source/docs/install-on-machines{page}.md")[number - 1]
+            options = {"on": hosts} | ({"retry": ""} if block.language == "console" else {})
+            manual.run_block(dataclasses.replace(block, options=options))
         manual.check_keys()
-        passed.append(page)
-        print(f"ok    docs/{page}.md ({time.monotonic() - started:.0f} s)")
+
+    def upgrade() -> None:
+        before = [manual[host].check(SETTINGS) for host in CLUSTER]
+        for page in ("operate/maintenance", "operate/upgrade"):
+            manual.learn_names(page)
+        for host in [*CLUSTER, "workstation"]:
+            manual[host].check("rm metasrv_*.deb; ln -s /mnt/*.deb .")
+        for host in CLUSTER[1:] + ["workstation"]:
+            manual.run_on(host, manual.named["install-package"])
+        follow(manual, "operate/upgrade")
+        if (after := [manual[host].check(SETTINGS) for host in CLUSTER]) != before:
+            raise Failure(f"the upgrade has changed the settings from {before} to {after}")
+        manual["db1"].check("systemctl start metasrv-snapshot.service")
+        manual["workstation"].check("metactl doctor -o wide | grep -E '^snapshot +ok '")
+
+    return [("the manual of 0d3ef40", install), ("the upgrade", upgrade)]
 
 
 def main() -> int:
+    scenarios = {"pages": page_stages, "old-manual": old_manual_stages}
     parser = argparse.ArgumentParser(description="Follows the manual's pages on machines.")
+    parser.add_argument("scenario", choices=scenarios)
     parser.add_argument("--verbose", action="store_true", help="print each command with its output")
-    verbose = parser.parse_args().verbose
+    arguments = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    passed: list[str] = []
+    passed = 0
     with tempfile.TemporaryDirectory(prefix="metasrv-machines-") as files:
         network = Network(Path(files))
+        stages = scenarios[arguments.scenario](Manual(network, arguments.verbose))
         try:
-            follow_pages(network, verbose, passed)
+            # The first failure ends the run, because later stages need earlier ones.
+            for name, stage in stages:
+                started = time.monotonic()
+                stage()
+                passed += 1
+                print(f"ok    {name} ({time.monotonic() - started:.0f} s)", flush=True)
         except Exception:
             network.print_logs()
             print(f"FAIL  {traceback.format_exc()}")
         finally:
             network.remove()
-    failed = len(PAGES) - len(passed)
-    print(f"{len(passed)} passed, {failed} failed")
-    return 1 if failed else 0
+    print(f"{passed} passed, {len(stages) - passed} failed")
+    return 0 if passed == len(stages) else 1
 
 
 if __name__ == "__main__":

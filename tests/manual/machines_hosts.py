@@ -167,7 +167,7 @@ class Network:
     def print_logs(self) -> None:
         """Prints the end of each machine's journal."""
         for host, machine in sorted(self.machines.items()):
-            for unit in ("etcd", "metasrv", "datanode", "metasrv-snapshot", "minio"):
+            for unit in ("etcd", "metasrv-etcd", "metasrv", "datanode", "metasrv-snapshot", "minio", "writer"):
                 journal = ["journalctl", "--quiet", "--lines", "30", "--output", "cat", "--unit", unit]
                 done = subprocess.run(["docker", "exec", machine.container, *journal], capture_output=True, text=True)
                 if done.stdout:
