@@ -37,7 +37,11 @@ async fn the_doctor_finds_nothing_and_then_what_was_broken() {
         let mut judgements = run.document().as_array().unwrap().clone();
         // The etcd of a system's release may be an old one.
         judgements.retain(|judgement| !judgement["what"].as_str().unwrap().starts_with("etcd_version"));
-        let is_well = judgements.iter().all(|judgement| judgement["verdict"] == "ok");
+        // This cluster has one etcd member, no snapshot, and two datanodes.
+        let gaps = judgements.extract_if(.., |judgement| judgement["verdict"] == "warning");
+        let gaps: Vec<Value> = gaps.map(|judgement| judgement["check"].clone()).collect();
+        let is_well = gaps == ["etcd_members", "snapshot", "room"]
+            && judgements.iter().all(|judgement| judgement["verdict"] == "ok");
         if run.code == 0 && is_well { Ok(judgements) } else { Err(format!("{run:?}")) }
     })
     .await;
