@@ -130,7 +130,7 @@ pub struct IssueArgs {
     /// Name of the bundle. The event log records an operator's changes under this name
     #[arg(value_name = "NAME")]
     pub name: String,
-    /// What the holder may do
+    /// The role of the certificate, which determines its permissions
     #[arg(long, value_enum)]
     pub role: Role,
     /// For a datanode: the names or IP addresses at which it is reached

@@ -32,7 +32,7 @@ pub enum Service {
     Datanode,
 }
 
-/// What the holder of a client's bundle may do.
+/// The role of a client certificate, which determines its permissions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
@@ -87,7 +87,7 @@ pub struct Host {
     pub replaces: Vec<HostName>,
 }
 
-/// The holder of a client's bundle.
+/// A person, program or service that has a client certificate.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Client {
