@@ -7,7 +7,7 @@ use metasrv_base::format::unknown_name;
 
 use super::directory::{Directory, shell_word};
 use super::host_name::HostName;
-use super::plan::{Client, Host, Plan, Role, Service};
+use super::plan::{Client, Host, Plan, Service};
 use super::{refusal, usage_error};
 use crate::cli::{HostCommand, HostsArgs, IssueArgs};
 use crate::exit::{Exit, Failure};
@@ -129,12 +129,12 @@ pub fn issue(args: &IssueArgs) -> Result<(), Failure> {
     directory.save(false)?;
     let bundle = directory.client_bundle(&args.name);
     let usage = match directory.plan.clients.last().and_then(|client| client.node_id) {
-        Some(id) if role == Role::Datanode => {
+        Some(id) => {
             format!(
                 "Run datanode {id} with --tls-ca ca.pem --tls-certificate client.pem --tls-key client.key"
             )
         }
-        _ => format!(
+        None => format!(
             "Pass it as --bundle, or make it a user's default with: metactl install {}",
             shell_word(&bundle)
         ),

@@ -41,6 +41,11 @@ impl Manifest {
         }
     }
 
+    /// Returns whether both describe the same host or client of the same cluster.
+    pub fn has_same_holder(&self, other: &Manifest) -> bool {
+        self.cluster == other.cluster && self.name == other.name
+    }
+
     /// Reads the description of the bundle in `directory`. Returns `None` if it has none.
     pub fn read(directory: &Path) -> Result<Option<Manifest>, Failure> {
         files::read_toml(&directory.join(MANIFEST_FILE))

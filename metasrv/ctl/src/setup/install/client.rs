@@ -30,7 +30,7 @@ pub fn install(manifest: &Manifest, args: &InstallArgs) -> Result<(), Failure> {
         contents.push((name, files::read(&args.source.join(name))?));
     }
     let earlier = Manifest::read(&target)?;
-    if let Some(other) = earlier.filter(|it| it.cluster != manifest.cluster || it.name != manifest.name) {
+    if let Some(other) = earlier.filter(|it| !it.has_same_holder(manifest)) {
         if !args.replace {
             return Err(refusal(
                 format!("{} already holds the bundle {} of {}", target.display(), other.name, other.cluster),

@@ -73,8 +73,7 @@ async fn install_host(
     let machine = Machine::inspect(!args.no_start).await?;
     let (record, tls) = (Path::new(RECORD), args.source.join("tls"));
     let earlier = Manifest::read(record)?;
-    let is_update =
-        earlier.as_ref().is_some_and(|it| it.cluster == manifest.cluster && it.name == manifest.name);
+    let is_update = earlier.as_ref().is_some_and(|it| it.has_same_holder(manifest));
     if !is_update && !args.replace {
         require_unused(&machine, earlier.as_ref()).await?;
     }
