@@ -85,6 +85,28 @@ async fn ten_datanodes_start_together_on_an_overloaded_server() {
     ten_start_together(&Gateway::start(server.addr(), None, rule).await.endpoint).await;
 }
 
+/// The mock fails all writes for 15 s, as a new SeaweedFS server sometimes does. A server that never recovers is reported.
+#[tokio::test(flavor = "multi_thread")]
+async fn datanodes_wait_for_a_starting_server_but_not_for_ever() {
+    let Some((server, _directory)) = server().await else { return };
+    let failing_for = async |period: Duration| {
+        let first_write = OnceLock::new();
+        let rule = move |head: &Head| match head.method() {
+            "PUT" if first_write.get_or_init(Instant::now).elapsed() < period => {
+                Answer::error(500, "InternalError")
+            }
+            _ => Answer::Forward,
+        };
+        Gateway::start(server.addr(), None, rule).await
+    };
+    let (starting, broken) = (failing_for(Duration::from_secs(15)).await, failing_for(Duration::MAX).await);
+    let location = s3::location(&broken.endpoint, "broken");
+    let ((), checked) =
+        tokio::join!(ten_start_together(&starting.endpoint), datanode_object::check(&location));
+    let error = checked.unwrap_err().to_string();
+    assert!(error.contains("failing or overloaded (S3 error InternalError)"), "{error}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_mock_of_ceph_that_needs_bare_etags_serves_regions() {
     let Some((server, _directory)) = server().await else { return };

@@ -34,6 +34,10 @@ const RACER_TIMEOUT: Duration = Duration::from_secs(60);
 const ATTEMPTS: u32 = 4;
 const RETRY_PAUSE: Duration = Duration::from_millis(1_100);
 
+/// Time for which a step is retried once the server has reported a fault of its own. SeaweedFS holds or fails all writes for its first
+/// 15 s.
+const SERVER_FAULT_PATIENCE: Duration = Duration::from_secs(30);
+
 /// The result of a check that the bucket has passed.
 #[derive(Clone, Default, Debug)]
 #[non_exhaustive]
@@ -91,23 +95,30 @@ pub(crate) async fn retry_up_to<T, F>(
 where
     F: Future<Output = Result<T, Error>>,
 {
-    let mut attempt = 1;
+    let (began, mut attempt, mut is_server_fault) = (Instant::now(), 1, false);
     loop {
-        match step().await {
-            Err(Error::Unavailable(why)) if attempt < attempts && may_pass(bucket, &why, attempt) => {
-                tracing::debug!(why, "repeating a step that the bucket has failed");
-                sleep(RETRY_PAUSE.mul_f64(1.0 + rand::random::<f64>() / 2.0)).await;
+        let why = match step().await {
+            Err(Error::Unavailable(why))
+                if !diagnosis::is_full(&why) && !diagnosis::is_missing_bucket(&why) =>
+            {
+                why
             }
             result => return result,
+        };
+        if !is_server_fault && diagnosis::is_server_fault(&why) {
+            is_server_fault = true;
+            tracing::warn!(why, "a request to the bucket failed; retrying");
         }
+        // A server that has never answered is probably misconfigured.
+        let may_pass = bucket.health().has_answered() || (attempt == 1 && why == diagnosis::SILENT);
+        let is_patient = is_server_fault && began.elapsed() < SERVER_FAULT_PATIENCE;
+        if !(is_patient || (attempt < attempts && may_pass)) {
+            return Err(Error::Unavailable(why));
+        }
+        tracing::debug!(why, "repeating a step that the bucket has failed");
+        sleep(RETRY_PAUSE.mul_f64(1.0 + rand::random::<f64>() / 2.0)).await;
         attempt += 1;
     }
-}
-
-/// A server that has never answered is probably misconfigured. But SeaweedFS holds all writes for its first 15 s.
-fn may_pass(bucket: &Bucket, why: &str, attempt: u32) -> bool {
-    !(diagnosis::is_full(why) || diagnosis::is_missing_bucket(why))
-        && (bucket.health().has_answered() || (attempt == 1 && why == diagnosis::SILENT))
 }
 
 /// Returns the result of a conditional put, or `None` if its condition failed.

@@ -51,6 +51,14 @@ pub(crate) fn is_missing_bucket(message: &str) -> bool {
     message.contains(explain("NoSuchBucket"))
 }
 
+/// Returns whether a message has an S3 error code with which the server blames itself. A bare HTTP status does not count, because a
+/// proxy at a mistyped endpoint returns one too.
+pub(crate) fn is_server_fault(message: &str) -> bool {
+    ["InternalError", "ServiceUnavailable", "SlowDown"]
+        .iter()
+        .any(|code| message.contains(&format!("(S3 error {code})")))
+}
+
 /// Returns whether the server has refused the request because of its rate.
 pub(crate) fn is_throttled(error: &Error) -> bool {
     message(error).starts_with(THROTTLED)
