@@ -211,18 +211,21 @@ async fn a_datanode_gets_no_more_than_its_max_regions() {
 }
 
 /// Goal: the tools name a datanode that nobody can connect to, and its address.
-/// Method: the datanode advertises a reserved loopback port on which nothing listens.
+/// Method: the datanode advertises a reserved loopback port on which nothing listens. It stays `degraded` until the leader has
+/// reached the port of another datanode.
 #[tokio::test(flavor = "multi_thread")]
 async fn doctor_names_an_advertised_port_that_nobody_listens_on() {
-    let mut cluster = with_short_rounds(1).start().await;
+    let mut cluster = with_short_rounds(0).start().await;
     let addr = format!("127.0.0.1:{}", free_port());
     join(&mut cluster, &["--advertise-addr", &addr]).await;
-    for line in ["doctor", "status"] {
-        prints(&cluster, line, &["port_unreachable: datanode 2", &addr]).await;
-    }
     prints(&cluster, "node list", &[&format!("{addr} degraded")]).await;
-    let node = json(&cluster, "node show 2").await;
+    join(&mut cluster, &[]).await;
+    prints(&cluster, "node list", &[&format!("{addr} impaired")]).await;
+    for line in ["doctor", "status"] {
+        prints(&cluster, line, &["port_unreachable: datanode 1", &addr]).await;
+    }
+    let node = json(&cluster, "node show 1").await;
     assert!(node["problem"].as_str().is_some_and(|problem| problem.contains(&addr)), "{node}");
-    assert_eq!(json(&cluster, "node show 1").await["problem"], Value::Null);
-    prints(&cluster, "events", &["port of datanode 2 is unreachable", &addr]).await;
+    assert_eq!(json(&cluster, "node show 2").await["problem"], Value::Null);
+    prints(&cluster, "events", &["port of datanode 1 is unreachable", &addr]).await;
 }

@@ -254,13 +254,13 @@ async fn the_page_shows_next_moves_pins_and_a_faulty_datanode() {
         window.fetch = (url, options) => (window.plans += url.includes('v1/balance'), real(url, options));";
     browser.before_each_page(counting).await;
     browser.open(&url(&cluster, 0)).await;
-    browser.shows("#datanodes", &["degraded", &addr, "limit 50"]).await;
+    browser.shows("#datanodes", &["impaired", &addr, "limit 50"]).await;
     browser.shows("main", &["fleet_uneven", "metactl balance on", "port_unreachable"]).await;
-    browser.check_layout("degraded").await;
+    browser.check_layout("impaired").await;
     browser.go("/nodes/3").await;
-    browser.shows("main", &["degraded", "Fitness", "port of datanode 3 is unreachable"]).await;
+    browser.shows("main", &["impaired", "Fitness", "port of datanode 3 is unreachable"]).await;
     browser.shows("#port-probe", &["Port probe: "]).await;
-    browser.check_layout("degraded-node").await;
+    browser.check_layout("impaired-node").await;
     browser.go("/regions/1").await;
     browser.shows("main", &["pinned", "metactl region unpin 1"]).await;
     assert_eq!(browser.value("plans").await, 0, "only its own page requests the plan");
