@@ -1,5 +1,8 @@
 #!/usr/bin/env python3
-"""Prints the slowest tests and modules of JUnit reports that nextest wrote. `tools/run-parts.sh` calls it in CI."""
+"""Prints the slowest tests and modules of nextest's JUnit reports, and the message of each failure.
+
+`tools/run-parts.sh` calls it in CI, whose log may be shown only from its end.
+"""
 
 import argparse
 import sys
@@ -8,6 +11,7 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 COUNT = 20
+MESSAGE_LENGTH = 600
 
 
 def read_tests(report: Path) -> list[tuple[float, str]]:
@@ -19,6 +23,15 @@ def read_tests(report: Path) -> list[tuple[float, str]]:
             label += " (FAILED)"
         tests.append((float(case.get("time", "0")), label))
     return tests
+
+
+def read_failures(report: Path) -> list[str]:
+    """Returns the name and the start of the message of each failed test in the report, as one line each."""
+    return [
+        f"{case.get('name')}: {' '.join((failure.text or failure.get('type', '')).split())[:MESSAGE_LENGTH]}"
+        for case in ElementTree.parse(report).iter("testcase")
+        for failure in case.findall("failure") + case.findall("error")
+    ]
 
 
 def print_modules(tests: list[tuple[float, str]]) -> None:
@@ -36,10 +49,11 @@ def print_modules(tests: list[tuple[float, str]]) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(description=f"Prints the {COUNT} slowest tests and modules of JUnit reports.")
     parser.add_argument("reports", nargs="+", type=Path, help="a report, such as target/nextest/quick/junit.xml")
-    tests = []
+    tests, failures = [], []
     for report in parser.parse_args().reports:
         try:
             tests += read_tests(report)
+            failures += read_failures(report)
         except (OSError, ValueError, ElementTree.ParseError) as error:
             print(f"error: cannot read {report}: {error}", file=sys.stderr)
             return 1
@@ -48,6 +62,8 @@ def main() -> int:
     for seconds, label in slowest:
         print(f"{seconds:7.1f}s  {label}")
     print_modules(tests)
+    for failure in failures[:COUNT]:
+        print(f"\n{failure}")
     return 0
 
 
