@@ -32,7 +32,7 @@ SKIP := sh tools/skip.sh
 include tools/proof.mk tools/upgrade.mk
 
 .PHONY: help build run check reference docs package crates dashboard-picture bench scale chaos mutants coverage \
-	test test-all test-deep test-rest quick-tests build-rest rest-tests other-tests doc-tests \
+	test test-all test-deep test-rest quick-tests build-rest rest-tests other-tests last-tests simulations doc-tests \
 	deep-tools deep-tools-tests deep-tools-machines deep-tools-old-manual deep-tools-install deep-tools-features tools-tests \
 	tools-tests-programs tools-machines-programs tools-old-manual-programs tools-install-programs tools-features-programs \
 	test-manual test-install test-machines machines-pages machines-old-manual test-current-etcd test-export test-compose debug-compose test-kubernetes test-package \
@@ -125,7 +125,16 @@ build-rest: etcd
 
 rest-tests:
 	@TEST_RESULTS= TEST_SKIPPED= nice -n 19 $(MAKE) -k lint-clippy $(AHEAD) >$(TARGET)/ahead.log 2>&1 & \
-		$(PARTS) other-tests doc-tests test-manual test-current-etcd debug-compose; status=$$?; wait; exit $$status
+		$(PARTS) other-tests last-tests; status=$$?; wait; exit $$status
+
+# The simulations run in virtual time, so they can use the processors while the last tests wait.
+last-tests:
+	@nice -n 19 $(PARTS) simulations >$(TARGET)/simulations.log 2>&1 & \
+		$(PARTS) doc-tests test-manual test-current-etcd debug-compose; status=$$?; \
+		wait $$! || status=1; cat $(TARGET)/simulations.log; exit $$status
+
+simulations:
+	@$(TESTS) simulations --workspace
 
 other-tests:
 	@$(TESTS) rest --workspace
@@ -221,6 +230,7 @@ lint-format:
 
 # Cargo locks its target directory. With a directory of its own, clippy can run beside the tests.
 lint-clippy:
+	@sh tools/seed-target.sh $(TARGET)/clippy
 	@$(call component,clippy,clippy,--workspace --all-targets --target-dir $(TARGET)/clippy -- -D warnings)
 
 # The datanode without object storage.

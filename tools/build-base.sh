@@ -3,8 +3,8 @@
 #
 #   tools/build-base.sh COMMIT DIRECTORY [BUILD_DIRECTORY]
 #
-# A new BUILD_DIRECTORY starts with a copy of the libraries in this tree's target/debug, so that cargo compiles little more than
-# the commit's own crates. Several commits can share it. This tree's target/debug is only read.
+# A new BUILD_DIRECTORY is seeded by tools/seed-target.sh, so that cargo compiles little more than the commit's own crates.
+# Several commits can share it.
 set -eu
 
 commit=${1:?a commit}
@@ -27,13 +27,7 @@ mkdir -p "$directory/source" "$directory/debug" "$build"
 directory=$(cd "$directory" && pwd)
 build=$(cd "$build" && pwd)
 
-compiled=${CARGO_TARGET_DIR:-$here/target}/debug
-if [ ! -d "$build/debug" ] && [ -d "$compiled/deps" ]; then
-    mkdir "$build/debug"
-    # Cargo compares modification times, and compiles again whatever is missing from the copy.
-    (cd "$compiled" && cp -a --parents .fingerprint build deps/lib* "$build/debug") ||
-        echo "note: not all libraries could be copied from $compiled"
-fi
+sh "$here/tools/seed-target.sh" "$build"
 
 # The files get the current time. Otherwise cargo would take the crates of another commit with the same version for up to date.
 unpack() { git -C "$here" archive "$found" "$@" | tar -xm -C "$directory/source"; }
