@@ -10,6 +10,7 @@
 pub mod clock;
 pub mod copies;
 pub mod election;
+pub mod exemptions;
 pub mod fencing;
 pub mod followers;
 pub mod migration;

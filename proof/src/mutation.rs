@@ -7,6 +7,7 @@ use metasrv_core_proof::guard::{self, Rule, Safeguard};
 
 use crate::copies::{self, Copies};
 use crate::election::{self, Elections};
+use crate::exemptions::{self, Exemptions};
 use crate::fencing::{self, Fencing, Reads};
 use crate::followers::{self, Followers};
 use crate::migration::{self, Migrations};
@@ -55,6 +56,8 @@ pub enum Within {
     Serials(serials::Bounds),
     /// Copies of a storage.
     Copies(copies::Bounds),
+    /// Exemptions from fencing mode.
+    Exemptions(exemptions::Bounds),
 }
 
 const NOTHING: Happens = Happens { deaths: false, stops: false, resigns: false, late_requests: false };
@@ -209,11 +212,15 @@ pub const REWOUND: Scope = of_serials("rewound", false);
 pub const COPIED: Scope =
     Scope { name: "copied", most: None, within: Within::Copies(copies::Bounds { writes: 2, epochs: 5 }) };
 
+/// Datanodes that do and do not fence share a storage, under leaders of this and of an older version.
+pub const EXEMPTED: Scope =
+    Scope { name: "exempted", most: None, within: Within::Exemptions(exemptions::Bounds { epochs: 4 }) };
+
 /// The scopes that `make model` searches without a mutation.
-pub const SCOPES: [Scope; 31] = [
+pub const SCOPES: [Scope; 32] = [
     TERMS, MOVES, RESIGNS, RESTARTS, DEATHS, HEIRS, STOPS, LATE, DEPOSED, OVERTAKEN, LEAVES, UNPROVED,
     RIVALS, MIGRATES, HANDED, SETS, LANE, FENCING, FOLLOWED, LEASED, SETTLED, COMPARED, SPLITS, MERGES,
-    PARTED, JOINED, TAILED, CHURNED, REPLICATED, REWOUND, COPIED,
+    PARTED, JOINED, TAILED, CHURNED, REPLICATED, REWOUND, COPIED, EXEMPTED,
 ];
 
 /// A deliberate bug that a search must detect.
@@ -286,7 +293,8 @@ impl Mutation {
                 // The remaining rules of `Rule::MODEL` concern region sets. Rules outside that list are not searched.
                 _ => SETS,
             },
-            Mutation::WithoutSafeguard(_) => SETS,
+            Mutation::WithoutSafeguard(Safeguard::DigestMatchesRoutes) => SETS,
+            Mutation::WithoutSafeguard(_) => EXEMPTED,
             Mutation::With(slip) => scope_of_slip(slip),
         }
     }
@@ -396,6 +404,7 @@ fn scope_of_slip(slip: Slip) -> Scope {
         | Slip::MoveForgetsServed
         | Slip::CopyKeepsId
         | Slip::CatchUpAddsOne => COPIED,
+        Slip::ExemptionIsIgnored | Slip::ExemptionIsNotStored | Slip::EndingExemptionAdmits => EXEMPTED,
     }
 }
 
@@ -416,5 +425,6 @@ fn search_in(scope: Scope, without: Option<Rule>, slip: Option<Slip>, effort: Ef
         Within::Followers(bounds) => search(Followers { bounds, slip }, without, effort),
         Within::Serials(bounds) => search(Serials { bounds, slip }, without, effort),
         Within::Copies(bounds) => search(Copies { bounds, slip }, without, effort),
+        Within::Exemptions(bounds) => search(Exemptions { bounds, slip }, without, effort),
     }
 }

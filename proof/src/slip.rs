@@ -120,4 +120,7 @@ slips! {
     MoveForgetsServed = "a route loses its served state if the region moves again before it is opened",
     CopyKeepsId = "a copy in another place has the id of its original",
     CatchUpAddsOne = "a route that is below the storage's epoch rises by one",
+    ExemptionIsIgnored = "a leader applies fencing mode to an exempt storage",
+    ExemptionIsNotStored = "a leader keeps an exemption only in its memory",
+    EndingExemptionAdmits = "a leader admits a datanode that does not fence while it ends the storage's exemption",
 }

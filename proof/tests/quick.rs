@@ -28,7 +28,7 @@ mod sampled {
 
     use metasrv_core_proof::guard::Rule;
     use metasrv_proof::mutation::{
-        COMPARED, COPIED, HANDED, LEASED, Mutation, REPLICATED, SETTLED, STOPS, TAILED, exhaust,
+        COMPARED, COPIED, EXEMPTED, HANDED, LEASED, Mutation, REPLICATED, SETTLED, STOPS, TAILED, exhaust,
     };
     use metasrv_proof::ranges::{self, Ranges};
     use metasrv_proof::region::{Bounds, Happens, Region};
@@ -112,6 +112,18 @@ mod sampled {
         ] {
             let invariant = mutation.search().broken.map(|broken| broken.invariant);
             assert_eq!(invariant, Some("FollowerReadIsFresh"), "{}", mutation.name());
+        }
+    }
+
+    /// Goal: a storage that does not fence is safe in fencing mode, and needs each of its rules for that.
+    #[test]
+    fn each_rule_of_exemptions_is_needed() {
+        let _alone = alone();
+        let outcome = exhaust(EXEMPTED, 2);
+        assert_eq!((outcome.broken, outcome.unseen), (None, Vec::new()));
+        for mutation in Mutation::all().filter(|mutation| mutation.scope() == EXEMPTED) {
+            let invariant = mutation.search().broken.map(|broken| broken.invariant);
+            assert_eq!(invariant, Some("NoStaleWrite"), "{}", mutation.name());
         }
     }
 

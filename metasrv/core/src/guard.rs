@@ -153,11 +153,15 @@ rules! {
     /// Rules whose removal the model checker detects.
     MODEL {
         DigestMatchesRoutes = "a leader renews a region set that was never listed to it only if its digest equals that of the routes",
+        UsedStorageIsNotExempted = "a storage that is in use in fencing mode admits no datanode that does not fence",
+        ExemptionEndsIfAllFence = "a storage's exemption from fencing mode ends only if all its datanodes fence",
+        ExemptionBarsOlder = "an exemption from fencing mode is stored in a format with which older versions refuse to lead",
     }
     /// Rules whose removal the simulator detects.
     SIMULATION {
         CrashesQuarantine = "a region is held back after two processes have died while they opened it",
         UnreachedPortCounts = "a port that has never worked counts against its datanode if the leader reaches other ports",
+        ExemptStorageWaits = "the regions of a storage that is exempt from fencing mode keep the lease rules",
     }
     /// Rules whose removal ordinary tests detect.
     TESTS {

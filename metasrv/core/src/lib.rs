@@ -7,6 +7,8 @@
 //!
 //! Applications should depend on `datanode` or `metasrv-client` instead of this crate.
 
+#[doc(hidden)]
+pub mod automatic_id;
 pub mod backlog;
 pub mod backoff;
 pub mod balance;
@@ -15,6 +17,8 @@ pub mod detector;
 pub mod digest;
 pub mod disruption;
 pub mod election;
+#[doc(hidden)]
+pub mod exemption;
 pub mod failover;
 pub mod failover_brake;
 pub mod file_system;
