@@ -57,6 +57,30 @@ impl MetaClient {
         self.send_until_accepted(&call, |response| response.term).await
     }
 
+    /// Like [`MetaClient::certify_end`], and also names up to 1,024 regions whose calls were running at the exit. An
+    /// older leader gets the report without them.
+    ///
+    /// # Errors
+    /// As for [`MetaClient::certify_end`].
+    #[doc(hidden)]
+    pub async fn certify_crash(
+        &self,
+        end: &CertifyEndRequest,
+        suspect_region_ids: Vec<u64>,
+        limit: Duration,
+    ) -> Result<CertifyEndResponse, ClientError> {
+        let request = metasrv_proto::admin::CertifyCrashRequest { end: Some(*end), suspect_region_ids };
+        let send = |mut stub: SupervisorClient<Channel>| {
+            let request = request.clone();
+            async move { stub.certify_crash(request).await }
+        };
+        let call = ExitReport { what: "certify the exit of a process", limit, send, relayed: false };
+        match self.send_until_accepted(&call, |response| response.term).await {
+            Err(ClientError::Refused(_)) => self.certify_end(end, limit).await,
+            certified => certified,
+        }
+    }
+
     /// Reports to the leader that a process of this node is about to exit, or has stopped writing, so that
     /// its regions move to other datanodes.
     ///

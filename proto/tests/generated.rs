@@ -50,7 +50,7 @@ const HASHED_MESSAGES: [&str; 3] =
 ///
 /// The generator's own option for defaults does not fit: it applies to all methods, and removes the
 /// associated stream types that those servers name.
-const METHODS_WITH_DEFAULTS: [(&str, &str); 17] = [
+const METHODS_WITH_DEFAULTS: [(&str, &str); 18] = [
     ("Inspection", "read_log"),
     ("KeyValue", "delete"),
     ("KeyValue", "status"),
@@ -66,6 +66,7 @@ const METHODS_WITH_DEFAULTS: [(&str, &str); 17] = [
     ("Operations", "set_followers"),
     ("Operations", "unpin_regions"),
     ("Overview", "list_hot_regions"),
+    ("Supervisor", "certify_crash"),
     ("Supervisor", "leave"),
     ("Supervisor", "offer_storage"),
 ];

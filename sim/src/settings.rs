@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use metasrv_core::guard::Safeguard;
 use metasrv_core::timing::Timing;
 use rand::Rng as _;
 use rand::rngs::StdRng;
@@ -52,6 +53,8 @@ pub struct Settings {
     pub fencing: bool,
     /// Whether the storage rejects writes under old epochs. Always true in fencing mode.
     pub refuses: bool,
+    /// Whether the installation starts in fencing mode although the storage does not fence, and so is exempt.
+    pub is_exempt: bool,
     /// Whether the storage can list its regions. If it can, some take-overs keep failing on it.
     pub lists: bool,
     /// Whether the keyspace is divided by hash instead of by key range.
@@ -97,6 +100,7 @@ impl Settings {
             plant,
             fencing,
             refuses: fencing || random.random_bool(0.5),
+            is_exempt: false,
             lists: false,
             followers: 0,
             hashed: random.random_bool(0.3),
@@ -107,6 +111,11 @@ impl Settings {
         // Followers serve reads only on a storage that fences. A stale read would then reveal this bug before
         // I23 could.
         settings.refuses &= plant != Some(Plant::WarmWhileLoading);
+        let tests_exemption = mutation == Some(Mutation::WithoutSafeguard(Safeguard::ExemptStorageWaits));
+        settings.refuses &= !tests_exemption;
+        // No further random number is drawn, so that the other seeds keep their runs.
+        let is_chosen = mutation.is_none() && settings.regions.is_multiple_of(2);
+        settings.is_exempt = !settings.refuses && (is_chosen || tests_exemption);
         settings
     }
 }

@@ -388,6 +388,7 @@ impl World {
                 let config = Config {
                     sharding_round: ROUND,
                     follower_replace_after: Some(REPLACE_AFTER),
+                    initial_fencing: self.settings.is_exempt,
                     ..replica::config(name, self.settings.timing)
                 };
                 let main = replica::run(network, clock, config, faults, told, trace);

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use metasrv_proto::admin::{
-    AcceptLossRequest, CertifyEndRequest, ConfirmRestoreRequest, DrainNodeRequest, FencingRequest,
-    LeaveRequest, OfferStorageRequest, RebalanceRequest, RecoverRequest,
+    AcceptLossRequest, CertifyCrashRequest, CertifyEndRequest, ConfirmRestoreRequest, DrainNodeRequest,
+    FencingRequest, LeaveRequest, OfferStorageRequest, RebalanceRequest, RecoverRequest,
 };
 use metasrv_tests::binaries::binary;
 use metasrv_tests::http::Client;
@@ -54,7 +54,7 @@ const CALLS: [(&str, &str); 9] = [
         "KeyValue/Put KeyValue/Delete KeyValue/Get KeyValue/Scan KeyValueStream/Put",
     ),
     ("node ada root", "Operations/RecordBackup"),
-    ("node", "Heartbeat/Heartbeat Supervisor/CertifyEnd Supervisor/OfferStorage"),
+    ("node", "Heartbeat/Heartbeat Supervisor/CertifyEnd Supervisor/CertifyCrash Supervisor/OfferStorage"),
     ("node peer", "Supervisor/Leave"),
     (
         OPERATORS,
@@ -115,6 +115,9 @@ async fn is_call_denied(channel: Channel, path: &str, call: &str) -> bool {
     match call {
         "Heartbeat/Heartbeat" => is_denied(channel, path, Identity::datanode(node_id).request()).await,
         "Supervisor/CertifyEnd" => send!(CertifyEndRequest node_id),
+        "Supervisor/CertifyCrash" => {
+            send!(CertifyCrashRequest end: Some(CertifyEndRequest { node_id, ..Default::default() }))
+        }
         "Supervisor/OfferStorage" => send!(OfferStorageRequest node_id),
         "Supervisor/Leave" => send!(LeaveRequest node_id),
         "Operations/Fencing" => send!(FencingRequest on: Some(false)),

@@ -8,6 +8,7 @@
 //! | `spiffe://DOMAIN/metasrv/replica` | a replica of metasrv |
 //! | `spiffe://DOMAIN/metasrv/frontend` | a frontend |
 //! | `spiffe://DOMAIN/metasrv/datanode/CLUSTER/ID` | the datanode with this id; likewise `flownode` |
+//! | `spiffe://DOMAIN/metasrv/sidecar/CLUSTER/KEYSPACE` | any sidecar of this keyspace that has an automatic id |
 //!
 //! Any non-empty domain is accepted: every URI that a trusted authority has signed is trusted. A certificate
 //! may carry several identities.
@@ -77,6 +78,19 @@ impl Identity {
     #[doc(hidden)]
     pub fn is_datanode(&self) -> bool {
         self.names.iter().any(|own| own.starts_with("datanode/"))
+    }
+
+    /// Returns the keyspaces whose sidecars the holder may run in this cluster.
+    #[doc(hidden)]
+    pub fn sidecar_keyspaces(&self, cluster: u64) -> impl Iterator<Item = &str> {
+        let prefix = format!("sidecar/{cluster}/");
+        self.names.iter().filter_map(move |own| own.strip_prefix(&prefix))
+    }
+
+    /// Returns the host name in the certificate of a keyspace's sidecars, whose addresses are not known in advance.
+    #[doc(hidden)]
+    pub fn sidecar_host(keyspace: &str) -> String {
+        format!("{}.sidecar.metasrv.internal", keyspace.trim_end_matches('-'))
     }
 
     /// Returns whether the holder is a replica of metasrv.

@@ -2,7 +2,7 @@
 //!
 //! | calls | allowed clients |
 //! | --- | --- |
-//! | `Heartbeat` stream | the node itself, by role, cluster and id; frontends; replicas, for probes |
+//! | `Heartbeat` stream | the node itself, by role, cluster and id; a sidecar, by cluster and keyspace; frontends; replicas, for probes |
 //! | `Supervisor` | the datanode whose process the report is about |
 //! | `Replica` | replicas |
 //! | `Admin`, `Operations`, `Inspection`; `Keyspaces` except `List` and `Locate` | operators; replicas, for calls that their consoles relay; the method's [`Audience`] |
@@ -14,6 +14,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use metasrv_core::automatic_id;
 use metasrv_core::id::{NodeKey, Role};
 use metasrv_core::time::{BootTime, Clock};
 use metasrv_tls::Identity;
@@ -172,6 +173,25 @@ impl Authorizer {
                     identity.is_node(role, cluster, id)
                 })
             }
+        }
+    }
+
+    /// Like [`Authorizer::require_node`], but also allows a sidecar's certificate for an automatic id of its keyspace.
+    /// Returns that keyspace, to which the caller must confine the datanode.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED` for any other client.
+    pub fn require_node_or_sidecar<'a>(
+        &self,
+        peer: &'a Peer,
+        node: &NodeKey,
+    ) -> Result<Option<&'a str>, Status> {
+        let identity = peer.0.as_deref().filter(|_| node.role == Role::Datanode && self.refusals.is_some());
+        let mut keyspaces =
+            identity.into_iter().flat_map(|identity| identity.sidecar_keyspaces(node.cluster.0));
+        match keyspaces.find(|keyspace| automatic_id::belongs_to(node.id, keyspace)) {
+            Some(keyspace) => Ok(Some(keyspace)),
+            None => self.require_node(peer, node).map(|()| None),
         }
     }
 

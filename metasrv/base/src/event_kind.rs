@@ -149,7 +149,8 @@ event_kinds! {
     NodeUncordoned = "node_uncordoned";
     /// An operator removed a datanode from the cluster.
     NodeDecommissioned = "node_decommissioned";
-    /// The leader removed a datanode that had no regions, was not cordoned, and had been silent for a day.
+    /// The leader removed a datanode without regions: one with an automatic id that had exited or was lost, or any
+    /// other that was not cordoned and had been silent for a day.
     NodeForgotten = "node_forgotten";
     /// A datanode's restart was announced, so its regions wait for it instead of failing over.
     RestartAnnounced = "restart_announced";

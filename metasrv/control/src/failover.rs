@@ -249,13 +249,13 @@ impl Failover {
         });
         let begin = self.cursor.take();
         let nodes = gone.iter().filter(|node| begin.is_none_or(|(last, _)| **node >= last));
-        let mut clusters: BTreeMap<ClusterId, Vec<LostNodeSnapshot>> = BTreeMap::new();
+        let mut clusters: BTreeMap<(ClusterId, bool), Vec<LostNodeSnapshot>> = BTreeMap::new();
         for key in nodes {
             let after = begin.filter(|(last, _)| last == key).map(|(_, region)| region);
             let Some(lost) = self.snapshot_node(cx, key, after, budget, now) else { continue };
             budget = budget.saturating_sub(lost.regions.len());
             let last = lost.regions.last().map(|last| (*key, last.region));
-            clusters.entry(key.cluster).or_default().push(lost);
+            clusters.entry((key.cluster, lost.is_fenced)).or_default().push(lost);
             if budget == 0 {
                 self.cursor = last;
                 if !matches!(verdict, BrakeDecision::Paused { .. }) {
@@ -268,8 +268,10 @@ impl Failover {
             // This plan reached the end, so the next one starts from the first region.
             self.plan_at = now;
         }
-        for (cluster, lost) in clusters {
-            self.plan_cluster(cx, cluster, &lost, verdict, now);
+        for ((cluster, _), lost) in clusters {
+            // The failovers of the previous plan count against the brake's limit.
+            let verdict = cx.brake_decision(now);
+            self.plan_cluster(cx, cluster, &lost, &verdict, now);
         }
     }
 
@@ -308,7 +310,7 @@ impl Failover {
             gone: &gone,
             grant_wait: cx.leader.timing().grant_wait(),
             old_leases_expired_at: cx.leader.leadership().old_leases_expired_at(),
-            storages_refuse: cx.leader.leadership().fencing().is_relied_on(),
+            storages_refuse: lost.iter().all(|lost| lost.is_fenced),
             verdict,
             restarting: &restarting,
             candidates: &candidates,
@@ -607,6 +609,8 @@ struct LostNodeSnapshot {
     health: Health,
     holder: Option<Incarnation>,
     exit_proof: Option<ExitProof>,
+    /// Whether fencing mode applies to the datanode's storage.
+    is_fenced: bool,
     /// The regions to plan for, sorted by id.
     regions: Vec<RegionSnapshot>,
 }
@@ -648,6 +652,7 @@ impl Failover {
             health,
             holder: entry.holder.current(),
             exit_proof: entry.exit_proof.as_deref().copied(),
+            is_fenced: cx.leader.leadership().fencing().is_relied_on_for(&entry.storage),
             regions,
         })
     }

@@ -35,6 +35,8 @@ struct FencingPage {
     waits_for: Vec<String>,
     /// Datanodes that stop writing when their leases expire, even while fencing mode is on.
     lease_bound_nodes: Vec<String>,
+    /// Ids of the storages that do not fence. Their regions keep the lease rules while fencing mode is on.
+    exempt_storages: Vec<String>,
 }
 
 /// The output of a dry run. The JSON field names are stable.
@@ -47,8 +49,9 @@ struct FencingPlan {
 }
 
 impl From<FencingResponse> for FencingPage {
-    fn from(FencingResponse { state, term, waits_for, lease_bound_nodes }: FencingResponse) -> FencingPage {
-        FencingPage { state, term, waits_for, lease_bound_nodes }
+    fn from(response: FencingResponse) -> FencingPage {
+        let FencingResponse { state, term, waits_for, lease_bound_nodes, exempt_storages } = response;
+        FencingPage { state, term, waits_for, lease_bound_nodes, exempt_storages }
     }
 }
 
@@ -57,7 +60,7 @@ impl FencingPage {
         let meaning = match self.state.as_str() {
             "off" => "off: a datanode stops writing when its leases expire, as when metasrv or etcd is down",
             "begins" => "begins: the leader is switching fencing mode on",
-            "on" if !self.lease_bound_nodes.is_empty() => {
+            "on" if !self.lease_bound_nodes.is_empty() || !self.exempt_storages.is_empty() => {
                 "on: writes continue while metasrv or etcd is down, except on the datanodes that need leases"
             }
             "on" => {
@@ -67,10 +70,12 @@ impl FencingPage {
             other => other,
         };
         let list = |items: &[String]| if items.is_empty() { "-".to_owned() } else { cell(&items.join("; ")) };
+        let storages = self.exempt_storages.iter().map(|id| format!("storage {id}"));
+        let need_leases: Vec<String> = storages.chain(self.lease_bound_nodes.iter().cloned()).collect();
         render_pairs(&[
             ("FENCING", meaning.to_owned()),
             ("WAITS FOR", list(&self.waits_for)),
-            ("NEED LEASES", list(&self.lease_bound_nodes)),
+            ("NEED LEASES", list(&need_leases)),
             ("TERM", self.term.to_string()),
         ])
     }
@@ -83,8 +88,8 @@ impl FencingPage {
                 return Err(Failure::new(Exit::Refused, why));
             }
             ("off", true) => {
-                "switch fencing mode on: writes would continue while metasrv or etcd is down, and datanodes \
-                 whose storage does not fence would be refused"
+                "switch fencing mode on: writes would continue while metasrv or etcd is down, on each storage \
+                 that fences"
             }
             // In this state the response lists the datanodes that delay the end, and not the obstacles.
             ("ends", true) => "switch fencing mode on again, if every datanode that has regions is connected",
@@ -173,14 +178,19 @@ mod tests {
 
     fn page(state: &str) -> FencingPage {
         let (waits_for, lease_bound_nodes) = (vec!["datanode 1 x".to_owned()], vec!["datanode-2".to_owned()]);
-        FencingPage { state: state.to_owned(), term: 3, waits_for, lease_bound_nodes }
+        FencingPage {
+            state: state.to_owned(),
+            term: 3,
+            waits_for,
+            lease_bound_nodes,
+            exempt_storages: Vec::new(),
+        }
     }
 
     #[test]
     fn the_names_of_its_fields_stay() {
         let page = page("off");
-        let expected =
-            r#"{"state":"off","term":3,"waits_for":["datanode 1 x"],"lease_bound_nodes":["datanode-2"]}"#;
+        let expected = r#"{"state":"off","term":3,"waits_for":["datanode 1 x"],"lease_bound_nodes":["datanode-2"],"exempt_storages":[]}"#;
         assert_eq!(render_json(&page, Format::Jsonl), Ok(format!("{expected}\n")));
         assert!(page.render().contains("when its leases expire") && page.render().contains("datanode 1 x"));
     }

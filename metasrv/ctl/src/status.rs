@@ -235,8 +235,12 @@ DO         Check first:
     #[test]
     fn fencing_mode_is_shown_with_its_gain() {
         let mut leader = leading(12, 12);
-        leader.status.as_mut().unwrap().fencing =
-            Some(FencingSummary { state: "off".to_owned(), available: true, lease_ms: 5_000 });
+        leader.status.as_mut().unwrap().fencing = Some(FencingSummary {
+            state: "off".to_owned(),
+            available: true,
+            lease_ms: 5_000,
+            exempt_storages: 0,
+        });
         let overview = overview(vec![leader]);
         let screen = overview.render(Format::Table);
         assert!(

@@ -3,21 +3,28 @@
 //! | state | a datanode may write | a region of a lost datanode moves |
 //! | --- | --- | --- |
 //! | off | until its lease expires | after every lease that the datanode may hold has expired |
-//! | begins | until its lease expires | as when off, but datanodes without a fencing storage are no longer admitted |
+//! | begins | until its lease expires | as when off, but datanodes that do not fence are no longer admitted |
 //! | on | until its storage rejects the write | immediately: the new owner raises the epoch at the storage |
 //! | ends | until its lease expires, once it has been notified | immediately, while any datanode may not have been notified |
 //!
-//! With fencing on, an outage of metasrv or etcd stops no writer. This is safe because every datanode has a
-//! fencing storage. No other datanode is admitted from before the first one is allowed to write past its
+//! With fencing on, an outage of metasrv or etcd stops no writer. This is safe because every datanode of a
+//! storage fences. No other datanode is admitted to it from before the first one is allowed to write past its
 //! lease until the last one has confirmed that it stopped.
+//!
+//! For an [exempt](metasrv_core::exemption) storage, every state is like `off`.
 
+mod exemptions;
 mod past_lease;
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, Ordering};
 
+use metasrv_core::exemption;
 use metasrv_proto::admin::FencingRecord;
 use metasrv_store::schema::record::Versioned;
+use parking_lot::RwLock;
 
+use crate::registrar::original_storage;
+pub use exemptions::{FencingPlan, NotAdmitted};
 pub use past_lease::PastLeaseTracker;
 
 /// Whether leases or storage fencing protect regions from a second writer, including the transitions between
@@ -57,6 +64,10 @@ pub struct Fencing {
     revision: AtomicI64,
     /// Whether a write of the fencing record is in flight.
     changing: AtomicBool,
+    /// The stored record. Its exempt storages are sorted.
+    record: RwLock<FencingRecord>,
+    /// The storage whose exemption is about to end. It admits no datanode that does not fence.
+    closing: RwLock<Option<String>>,
 }
 
 impl Fencing {
@@ -64,7 +75,7 @@ impl Fencing {
     pub fn inherited(record: Option<&Versioned<FencingRecord>>) -> Fencing {
         let fencing = Fencing::default();
         if let Some(Versioned { value, revision }) = record {
-            fencing.set_stored(if value.ends { FencingMode::Disabling } else { FencingMode::On }, *revision);
+            fencing.set_stored(Some(value.clone()), *revision);
         }
         fencing
     }
@@ -75,17 +86,34 @@ impl Fencing {
         FencingMode::ALL.get(at).copied().unwrap_or(FencingMode::Off)
     }
 
-    /// Returns whether a region's old writer is fenced off as soon as another datanode opens the region.
+    /// Returns whether a region's old writer is fenced off as soon as another datanode opens the region, unless its
+    /// storage is exempt.
     pub fn is_relied_on(&self) -> bool {
         matches!(self.state(), FencingMode::On | FencingMode::Disabling)
     }
 
-    /// Returns whether datanodes may write past their leases.
-    pub fn allows_writes_past_lease(&self) -> bool {
-        self.state() == FencingMode::On
+    /// Like [`Fencing::is_relied_on`], for one storage.
+    pub fn is_relied_on_for(&self, storage: &str) -> bool {
+        self.is_relied_on() && exemption::applies(self.is_exempt(storage))
     }
 
-    /// Returns whether a datanode is admitted only if its storage rejects writes with an older epoch.
+    /// Returns whether the datanodes of a storage may write past their leases.
+    pub fn allows_writes_past_lease(&self, storage: &str) -> bool {
+        self.state() == FencingMode::On && exemption::applies(self.is_exempt(storage))
+    }
+
+    /// Returns whether a storage, or the one that it is a copy of, keeps the lease rules in fencing mode.
+    pub fn is_exempt(&self, storage: &str) -> bool {
+        let exempt = &self.record.read().exempt_storages;
+        !exempt.is_empty() && exempt.binary_search_by_key(&original_storage(storage), String::as_str).is_ok()
+    }
+
+    /// Returns the ids of the exempt storages, sorted.
+    pub fn exempt_storages(&self) -> Vec<String> {
+        self.record.read().exempt_storages.clone()
+    }
+
+    /// Returns whether a datanode is admitted only if it fences, or its storage is exempt.
     pub fn is_required(&self) -> bool {
         self.state() != FencingMode::Off
     }
@@ -105,10 +133,18 @@ impl Fencing {
         self.state.store(state as u8, Ordering::Release);
     }
 
-    /// Sets the fencing state after the record was written at `revision`. A revision of 0 means that the
-    /// record was deleted.
-    pub fn set_stored(&self, state: FencingMode, revision: i64) {
+    /// Sets the fencing state after the record was written at `revision`, or deleted.
+    pub fn set_stored(&self, record: Option<FencingRecord>, revision: i64) {
         self.revision.store(revision, Ordering::Release);
+        // No reader may see the mode in effect without its exemptions.
+        let Some(mut record) = record else {
+            self.set(FencingMode::Off);
+            *self.record.write() = FencingRecord::default();
+            return;
+        };
+        let state = if record.ends { FencingMode::Disabling } else { FencingMode::On };
+        record.exempt_storages.sort_unstable();
+        *self.record.write() = record;
         self.set(state);
     }
 

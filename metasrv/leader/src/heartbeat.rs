@@ -477,7 +477,7 @@ impl Leader {
 
     /// Returns whether a response lets the process write past its lease. Runs under the node's lock, so that `fencing off` sees every such response.
     fn allows_past_lease(&self, entry: &mut Node) -> bool {
-        let allowed = self.leadership.fencing.allows_writes_past_lease();
+        let allowed = self.leadership.fencing.allows_writes_past_lease(&entry.storage);
         entry.past_lease.record_heartbeat(entry.writes_past_lease, allowed);
         allowed
     }

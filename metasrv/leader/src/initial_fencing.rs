@@ -8,7 +8,7 @@
 //! | rule of the switch | how it holds here |
 //! | --- | --- |
 //! | every admitted datanode has a storage that fences | the store holds no datanode, and no leader has admitted one |
-//! | later datanodes must have one too | the first leader loads the record before it accepts a stream |
+//! | later datanodes must have one too, or be exempted | the first leader loads the record before it accepts a stream |
 //! | every replica in the election supports fencing mode | otherwise the mode stays off, and an event names the replica |
 
 use metasrv_base::clock::wall_clock_ms;
@@ -61,8 +61,9 @@ pub(super) async fn prepare_writes(
         return Ok(vec![history(event::fencing_off(&why))]);
     }
     tracing::info!(%term, "creating the installation with fencing mode on");
-    let fencing = FencingRecord { ends: false, reason: REASON.to_owned(), at_ms, term: term.0 };
-    Ok(vec![create(keys.fencing(), record::encode(&fencing)), history(event::fencing_on(REASON))])
+    let fencing =
+        FencingRecord { reason: REASON.to_owned(), at_ms, term: term.0, ..FencingRecord::default() };
+    Ok(vec![create(keys.fencing(), record::encode_fencing(&fencing)), history(event::fencing_on(REASON))])
 }
 
 /// Names the owner of an election key, unless that replica is known to support fencing mode.

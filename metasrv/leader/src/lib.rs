@@ -55,7 +55,7 @@ mod write_health;
 mod writers;
 
 pub use control_metrics::NodeGauges;
-pub use fencing::{Fencing, FencingMode};
+pub use fencing::{Fencing, FencingMode, FencingPlan, NotAdmitted};
 pub use follower_reports::{FollowerReport, FollowerReports};
 pub use followers::FollowerReply;
 pub use heartbeat::{ExitNotStored, Handshake, ListGrant, ProcessStatus, SetGrant, SetRenewal};

@@ -139,16 +139,15 @@ impl Leader {
     /// Returns whether a region may move while its source node is still writing. This requires that fencing
     /// is on and that the target uses the storage that holds the region's data.
     pub fn can_move_by_fencing(&self, from: &NodeKey, to: &NodeKey, region: RegionId) -> bool {
-        if !self.leadership.fencing.allows_writes_past_lease() {
-            return false;
-        }
         let storage = self.nodes.get(to).map(|entry| Arc::clone(&entry.storage)).unwrap_or_default();
-        !storage.is_empty() && self.nodes.get(from).is_some_and(|entry| *entry.storage_of(region) == *storage)
+        self.leadership.fencing.allows_writes_past_lease(&storage)
+            && !storage.is_empty()
+            && self.nodes.get(from).is_some_and(|entry| *entry.storage_of(region) == *storage)
     }
 
     /// Returns whether the node's storage rejects its writes as soon as another process opens the region.
     pub(super) fn is_storage_fenced(&self, node: &Node) -> bool {
-        self.leadership.fencing.is_relied_on() && !node.storage.is_empty()
+        self.leadership.fencing.is_relied_on_for(&node.storage) && !node.storage.is_empty()
     }
 }
 
@@ -364,8 +363,7 @@ impl Leader {
         }
     }
 
-    /// Removes up to one batch of datanodes that have no regions and have been lost for a long
-    /// time. A removed datanode that returns is treated as a new node.
+    /// Removes up to one batch of datanodes that have no regions and are gone for good. A removed datanode that returns is treated as a new node.
     ///
     /// # Errors
     /// [`CommitError`] if the write fails. The nodes then stay in the table.
@@ -377,7 +375,7 @@ impl Leader {
         let is_gone = |node: &Node| {
             node.regions.is_empty()
                 && !node.recording
-                && matches!(self.nodes.health(node, &listening, now), Health::Lost { .. })
+                && (node.is_dead() || matches!(self.nodes.health(node, &listening, now), Health::Lost { .. }))
         };
         let taken: Vec<(NodeKey, Box<Node>)> =
             departed.iter().filter_map(|key| self.nodes.remove_if(key, |_, node| is_gone(node))).collect();
@@ -410,7 +408,7 @@ impl Leader {
         for (node, _) in &taken {
             self.nodes.storages.remove(node);
             self.writer.queue_node_deletions(node);
-            tracing::info!(term = %self.leadership.term, %node, "removed a datanode that has no regions and has been silent for a day");
+            tracing::info!(term = %self.leadership.term, %node, "removed a datanode that has no regions and is gone");
         }
         Ok(())
     }

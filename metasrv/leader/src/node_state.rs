@@ -293,6 +293,12 @@ impl Node {
         }
     }
 
+    /// Returns whether `key` has an automatic id, so that no later process continues this node. Such a datanode
+    /// reports the name of its keyspace as its storage.
+    pub fn is_automatic(&self, key: &NodeKey) -> bool {
+        !self.storage.is_empty() && metasrv_core::automatic_id::belongs_to(key.id, &self.storage)
+    }
+
     /// Returns whether the recorded process is proven to have exited.
     pub fn is_dead(&self) -> bool {
         self.exit_proof.as_ref().is_some_and(|certificate| Some(certificate.ended) == self.holder.current())

@@ -136,6 +136,16 @@ impl Leader {
         affected.iter().for_each(|node| self.mark_unserved(node));
     }
 
+    /// Notes the regions whose calls were running when the process with this nonce exited. Call this before
+    /// [`Leader::confirm_exit`].
+    pub fn note_crash_suspects(&self, node: &NodeKey, nonce: u64, mut suspects: Vec<RegionId>) {
+        let is_recorded = |entry: &Node| entry.holder.current().is_some_and(|it| it.nonce == nonce);
+        if let Some(mut entry) = self.nodes.get_mut(node).filter(|entry| is_recorded(entry)) {
+            suspects.sort_unstable();
+            entry.write_health.crash_suspects = Some(suspects);
+        }
+    }
+
     /// Records that the node's recorded process is lost or replaced. Has no effect the second time, or after an
     /// orderly shutdown.
     pub fn record_death(&self, (key, node): (&NodeKey, &mut Node), now: BootTime) {
@@ -145,12 +155,19 @@ impl Leader {
         node.write_health.counted_death = node.holder.current();
         let attempted =
             node.regions.keys().filter(|id| node.failure(**id).is_none() && !node.lacks_data_of(**id));
-        let led: Vec<_> = attempted
-            .map(|id| Exposure::new(*id, node.regions.granted_at(id).is_some(), node.loads.get(*id).bytes))
-            .collect();
+        let suspects = node.write_health.crash_suspects.as_ref();
+        // A running call counts as an unfinished load.
+        let is_loaded = |id: &RegionId| match suspects {
+            Some(suspects) => suspects.binary_search(id).is_err(),
+            None => node.regions.granted_at(id).is_some(),
+        };
+        let led: Vec<_> =
+            attempted.map(|id| Exposure::new(*id, is_loaded(id), node.loads.get(*id).bytes)).collect();
         let mut victim = Victim::new(*key);
         let [.., bytes] = node.throughput.rates_and_size();
-        (victim.bytes, victim.alive_at) = (bytes.unwrap_or(0), node.write_health.disconnected_at);
+        // A process that names its suspects reports no size. Its other regions count as small.
+        victim.bytes = bytes.unwrap_or(0).max(suspects.is_some().into());
+        victim.alive_at = node.write_health.disconnected_at;
         let mut copied: BTreeSet<RegionId> = self.placements.regions_on(key).into_iter().collect();
         copied.extend(node.watched.keys());
         copied.retain(|id| !node.regions.contains_key(id));
@@ -312,7 +329,8 @@ impl Leader {
         }
         let Some(storage) = self.nodes.get(host).map(|entry| entry.storage.clone()) else { return false };
         let was_restarted = |key: &NodeKey, node: &Node| {
-            *key == record.victim && node.balance_history.uptime.started_at() >= Some(record.died_at)
+            (*key == record.victim || node.is_automatic(key) && node.storage == storage)
+                && node.balance_history.uptime.started_at() >= Some(record.died_at)
         };
         self.nodes.iter().any(|entry| {
             let key = entry.key();

@@ -12,7 +12,7 @@
 //! If no datanode can take a region, the error lists each candidate with the most serious rule that excludes
 //! it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -359,6 +359,13 @@ impl Leader {
                 candidate.is_restarting = known.restarting_until.is_some();
                 (candidate.incoming, candidate.outgoing) = (known.incoming, known.outgoing);
             }
+        }
+        // A region never leaves its storage, so it must start on one whose datanodes name its keyspace.
+        let named =
+            candidates.iter().filter(|it| !it.keyspaces.is_empty() && serves(&it.keyspaces, wanted.group));
+        let dedicated: BTreeSet<String> = named.map(|it| it.storage.clone()).collect();
+        if !dedicated.is_empty() && !dedicated.contains("") {
+            candidates.retain(|it| it.storage.is_empty() || dedicated.contains(&it.storage));
         }
         admit_last_resorts(&mut candidates);
         let mut chosen = Vec::new();

@@ -33,6 +33,7 @@ use super::node_table::NodeTable;
 use super::registrar_request::RegistrarRequest;
 
 use storage_copies::NewProcess;
+pub(crate) use storage_copies::original_storage;
 
 /// Maximum number of nodes whose epochs are raised concurrently. Their transactions touch different routes,
 /// so etcd can run them in parallel. Done serially, a restart of 10,000 nodes would take 20 s. A higher limit
@@ -131,6 +132,13 @@ impl Leader {
                 }
                 RegistrarRequest::RenameStorage { node, process, storage } => {
                     result = result.and(self.rename_storage(&node, process, storage).await);
+                }
+                RegistrarRequest::Exempt { storage, done } => {
+                    result = result.and(self.exempt(storage).await);
+                    drop(done);
+                }
+                RegistrarRequest::EndExemption(storage) => {
+                    result = result.and(self.end_exemption(storage).await)
                 }
                 RegistrarRequest::Record { node, process, addr, lock, storage, instance, location, done } => {
                     // Copy detection considers only recorded processes. Defer a process whose storage may be

@@ -255,6 +255,9 @@ impl Leader {
     /// belongs to another epoch.
     pub fn opening_targets(&self, node: &NodeKey, regions: &[Reported]) -> Vec<RegionTarget> {
         let entry = self.nodes.get(node);
+        let may_waive_lease = entry
+            .as_ref()
+            .is_some_and(|entry| self.leadership.fencing.allows_writes_past_lease(&entry.storage));
         let (quarantine, now) = (self.quarantine.lock(), self.clock.now());
         let target = |wanted: &Reported| {
             if entry.as_ref().is_some_and(|entry| quarantine.delays_open(entry, wanted.region, now)) {
@@ -282,7 +285,7 @@ impl Leader {
             let has_catalog = entry.as_ref().is_some_and(|entry| entry.storage_info.has_catalog);
             let name = known.filter(|region| has_catalog && region.range().is_some()).and_then(Region::group);
             Some(RegionTarget {
-                until_refused: has_data && !needs_lease && self.leadership.fencing.allows_writes_past_lease(),
+                until_refused: has_data && !needs_lease && may_waive_lease,
                 region_id: wanted.region.0,
                 epoch: wanted.epoch.0,
                 loss_accepted: known.is_some_and(Region::is_loss_accepted),

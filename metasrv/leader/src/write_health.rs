@@ -90,6 +90,8 @@ pub struct NodeHealth {
     pub disconnected_at: BootTime,
     /// The process whose loss the quarantine has counted. Cleared if that process returns.
     pub counted_death: Option<Incarnation>,
+    /// The regions whose calls were running when the process exited, sorted. `None` if they were not reported.
+    pub crash_suspects: Option<Vec<RegionId>>,
 }
 
 impl Empty for NodeHealth {
@@ -105,6 +107,7 @@ impl Empty for NodeHealth {
         next_probe_at: BootTime::ZERO,
         disconnected_at: BootTime::ZERO,
         counted_death: None,
+        crash_suspects: None,
     };
 }
 

@@ -108,7 +108,7 @@ impl Leader {
     }
 
     fn may_write(&self, node: &Node, now: BootTime) -> bool {
-        self.leadership.fencing.is_relied_on()
+        self.leadership.fencing.is_relied_on_for(&node.storage)
             || match node.holder.last_grant() {
                 Some(at) => now.since(at) < self.timing().region_lease,
                 None => now < self.leadership.old_leases_expired_at(),

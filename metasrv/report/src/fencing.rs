@@ -16,7 +16,7 @@ pub const ENABLE_COMMAND: &str = "metactl fencing on";
 pub struct FencingRow {
     /// The state of fencing mode: `off`, `begins` (being switched on), `on` or `ends` (being switched off).
     pub state: String,
-    /// Whether fencing mode could be switched on: it is off, and every datanode's storage supports fencing.
+    /// Whether fencing mode could be switched on: it is off, a storage fences, and no datanode prevents it.
     pub available: bool,
     /// An explanation of `state`, in full sentences. If `available` is true, the text gives the benefits of
     /// switching fencing mode on.
@@ -30,7 +30,11 @@ impl From<&FencingSummary> for FencingRow {
         let available = summary.state == "off" && summary.available;
         let text = match summary.state.as_str() {
             "off" if available => describe_gain(summary.lease_ms),
-            "off" => "Fencing mode needs datanodes whose storages all fence.".to_owned(),
+            "off" => "Fencing mode needs a storage whose datanodes all fence.".to_owned(),
+            "on" if summary.exempt_storages > 0 => {
+                "Writes continue while metasrv or etcd is down, except on the storages that do not fence."
+                    .to_owned()
+            }
             "on" => "Writes continue while metasrv or etcd is down.".to_owned(),
             "begins" => "Fencing mode is being switched on.".to_owned(),
             "ends" => "Fencing mode is being switched off.".to_owned(),
@@ -60,7 +64,7 @@ pub fn describe_gain(lease_ms: u64) -> String {
         ms => humantime::format_duration(Duration::from_millis(ms)).to_string(),
     };
     format!(
-        "The storages of all datanodes fence. In fencing mode, a crashed datanode's regions would move at once \
+        "A storage fences. In fencing mode, the regions of its crashed datanodes would move at once \
          instead of after {lease}, and writes would continue while metasrv or etcd is down."
     )
 }
@@ -70,7 +74,13 @@ mod tests {
     use super::*;
 
     fn describe(state: &str, available: bool) -> String {
-        FencingRow::from(&FencingSummary { state: state.to_owned(), available, lease_ms: 5_000 }).describe()
+        FencingRow::from(&FencingSummary {
+            state: state.to_owned(),
+            available,
+            lease_ms: 5_000,
+            exempt_storages: 0,
+        })
+        .describe()
     }
 
     #[test]

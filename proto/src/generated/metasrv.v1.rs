@@ -769,6 +769,14 @@ pub mod certify_end_request {
         Signal(u32),
     }
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CertifyCrashRequest {
+    #[prost(message, optional, tag = "1")]
+    pub end: ::core::option::Option<CertifyEndRequest>,
+    /// The regions for which the process was running a call when it exited. At most 1,024.
+    #[prost(uint64, repeated, tag = "2")]
+    pub suspect_region_ids: ::prost::alloc::vec::Vec<u64>,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CertifyEndResponse {
     /// Term of the responding leader.
@@ -1086,6 +1094,31 @@ pub mod supervisor_client {
                 .insert(GrpcMethod::new("metasrv.v1.Supervisor", "CertifyEnd"));
             self.inner.unary(req, path, codec).await
         }
+        /// Like `CertifyEnd`, and also names the regions that may have caused the exit.
+        pub async fn certify_crash(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CertifyCrashRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CertifyEndResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.Supervisor/CertifyCrash",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("metasrv.v1.Supervisor", "CertifyCrash"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Announces a graceful shutdown. The leader moves the datanode's regions to other datanodes, while the
         /// datanode keeps writing to them. Idempotent: repeat the call until the datanode has no region left.
         pub async fn leave(
@@ -1158,6 +1191,16 @@ pub mod supervisor_server {
             tonic::Response<super::CertifyEndResponse>,
             tonic::Status,
         >;
+        /// Like `CertifyEnd`, and also names the regions that may have caused the exit.
+        async fn certify_crash(
+            &self,
+            request: tonic::Request<super::CertifyCrashRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CertifyEndResponse>,
+            tonic::Status,
+        > {
+            Err(tonic::Status::unimplemented("Supervisor::certify_crash is not implemented"))
+        }
         /// Announces a graceful shutdown. The leader moves the datanode's regions to other datanodes, while the
         /// datanode keeps writing to them. Idempotent: repeat the call until the datanode has no region left.
         async fn leave(
@@ -1285,6 +1328,51 @@ pub mod supervisor_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CertifyEndSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/metasrv.v1.Supervisor/CertifyCrash" => {
+                    #[allow(non_camel_case_types)]
+                    struct CertifyCrashSvc<T: Supervisor>(pub Arc<T>);
+                    impl<
+                        T: Supervisor,
+                    > tonic::server::UnaryService<super::CertifyCrashRequest>
+                    for CertifyCrashSvc<T> {
+                        type Response = super::CertifyEndResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CertifyCrashRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Supervisor>::certify_crash(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CertifyCrashSvc(inner);
                         let codec = crate::codec::QuietCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -2798,6 +2886,9 @@ pub struct CandidateRecord {
     /// The commit that the replica was built from. Empty if unknown.
     #[prost(string, tag = "15")]
     pub commit: ::prost::alloc::string::String,
+    /// Whether this replica's version honors `FencingRecord.exempt_storages` when it leads.
+    #[prost(bool, tag = "16")]
+    pub knows_exemptions: bool,
 }
 /// The permanent record of one term. Written in the term's first fenced transaction, or in the transaction
 /// that ended the previous term.
@@ -3194,6 +3285,9 @@ pub struct FencingRecord {
     pub at_ms: u64,
     #[prost(uint64, tag = "4")]
     pub term: u64,
+    /// Ids of the storages whose regions keep the lease rules. A record that has any is stored in format 3.
+    #[prost(string, repeated, tag = "5")]
+    pub exempt_storages: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// The operator settings that apply to all failovers.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3879,12 +3973,15 @@ pub struct FencingSummary {
     /// `off`, `begins` (being switched on), `on` or `ends` (being switched off).
     #[prost(string, tag = "1")]
     pub state: ::prost::alloc::string::String,
-    /// In the state `off`: whether there are datanodes, and all of them have a storage that fences.
+    /// In the state `off`: whether a storage fences, and nothing prevents the switch.
     #[prost(bool, tag = "2")]
     pub available: bool,
     /// Duration of a region lease. Without fencing mode, a failover waits this long.
     #[prost(uint64, tag = "3")]
     pub lease_ms: u64,
+    /// Number of storages whose regions keep the lease rules in fencing mode.
+    #[prost(uint32, tag = "4")]
+    pub exempt_storages: u32,
 }
 /// A problem that a replica has detected.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7166,6 +7263,9 @@ pub struct FencingResponse {
     /// Datanodes that stop writing when their leases expire, even while fencing is on.
     #[prost(string, repeated, tag = "4")]
     pub lease_bound_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Ids of the storages that do not fence, and whose regions therefore keep the lease rules.
+    #[prost(string, repeated, tag = "5")]
+    pub exempt_storages: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfirmRestoreRequest {

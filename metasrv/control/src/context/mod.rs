@@ -51,6 +51,8 @@ pub struct Context {
     pub lost_nodes: BTreeSet<NodeKey>,
     /// Lost datanodes whose regions no other datanode can take.
     pub stranded_nodes: BTreeSet<NodeKey>,
+    /// Exited or lost datanodes that have an automatic id and no regions.
+    pub gone_for_good: Vec<NodeKey>,
     /// Datanodes that are not suspect yet, but whose stream has ended or whose heartbeat is overdue.
     pub doubted_nodes: BTreeSet<NodeKey>,
     /// Whether failovers wait a moment, because the loss of `doubted_nodes` would engage the brake.
@@ -95,6 +97,7 @@ impl Context {
             claims: Claims::default(),
             lost_nodes: BTreeSet::new(),
             stranded_nodes: BTreeSet::new(),
+            gone_for_good: Vec::new(),
             doubted_nodes: BTreeSet::new(),
             is_brake_undecided: false,
             node_counts: FleetHealth::default(),

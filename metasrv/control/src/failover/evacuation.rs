@@ -104,6 +104,7 @@ impl Failover {
             health: cx.leader.nodes().health(&entry, &listening, now),
             holder: entry.holder.current(),
             exit_proof: entry.exit_proof.as_deref().copied(),
+            is_fenced: cx.leader.leadership().fencing().is_relied_on_for(&entry.storage),
             regions,
         })
     }
@@ -137,7 +138,7 @@ fn plan(
         gone: &[],
         grant_wait: cx.leader.timing().grant_wait(),
         old_leases_expired_at: cx.leader.leadership().old_leases_expired_at(),
-        storages_refuse: cx.leader.leadership().fencing().is_relied_on(),
+        storages_refuse: source.is_fenced,
         verdict: &cx.brake_decision(now),
         restarting: &cx.settings.restarting_nodes(cluster, now),
         candidates: &view::candidates(cx, cluster, now),

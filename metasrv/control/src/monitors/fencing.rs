@@ -1,6 +1,7 @@
 //! Switches fencing on and off at an operator's request. With fencing, datanodes keep writing while metasrv
 //! is down. [`metasrv_leader::FencingMode`] lists the states.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,14 +21,19 @@ use metasrv_store::store::fenced::Write;
 use crate::context::Context;
 use crate::context::tasks::Tasks;
 use metasrv_leader::mailbox::{HeartbeatMailbox, Pushers};
-use metasrv_leader::{ControlError, FencingMode, Leader, Node, Reply, answer};
+use metasrv_leader::{ControlError, FencingMode, FencingPlan, Leader, Node, Reply, answer};
 
 /// Maximum number of datanodes that a response lists.
 const MAX_LISTED_NODES: usize = 16;
 
 /// The cure for datanodes that prevent fencing mode.
 const OBSTACLE_ADVICE: &str = "Every datanode with regions must be connected, and every connected datanode \
-                               needs a storage that fences. Start, upgrade or remove the datanodes named here";
+                               must name its storage. A storage must fence on all its datanodes or on none, and \
+                               at least one must fence. Start, upgrade or remove the datanodes named here";
+
+/// Interval between checks for exemptions that can end. An exemption ends at the second check that allows it, so that
+/// the datanode that has requested it can connect first.
+const EXEMPTION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Maximum number of barriers in flight.
 const MAX_BARRIERS: usize = 512;
@@ -39,6 +45,9 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub struct FencingSwitch {
     tasks: Tasks<()>,
+    check_exemptions_at: BootTime,
+    /// The storages whose exemptions were not needed at the last check.
+    unneeded_exemptions: BTreeSet<String>,
 }
 
 impl FencingSwitch {
@@ -55,6 +64,7 @@ impl FencingSwitch {
         if !fencing.begin_change() {
             return answer(reply, Err(ControlError::Busy));
         }
+        let mut exempt_storages = fencing.exempt_storages();
         if target == FencingMode::On {
             let before = fencing.state();
             // First stop admitting datanodes whose storage accepts older writers, then check the ones that
@@ -62,7 +72,12 @@ impl FencingSwitch {
             if before == FencingMode::Off {
                 fencing.set(FencingMode::Enabling);
             }
-            let missing = unfenced_nodes(&leader, &connected);
+            let mut plan = leader.plan_fencing();
+            if before == FencingMode::Disabling {
+                plan.exempt = exempt_storages;
+            }
+            let missing = unfenced_nodes(&leader, &connected, &plan);
+            exempt_storages = plan.exempt;
             if !missing.is_empty() {
                 fencing.set(before);
                 fencing.end_change();
@@ -76,16 +91,17 @@ impl FencingSwitch {
             reason: request.reason.clone(),
             at_ms: wall_clock_ms(),
             term: leader.term().0,
+            exempt_storages,
         };
         let build_event = if target == FencingMode::On { event::fencing_on } else { event::fencing_off };
         let new_event = build_event(&request.reason);
         self.tasks.spawn(&cx.leader, async move {
             let fencing = leader.leadership().fencing();
-            let change = Change::Put { key: leader.keys().fencing(), value: record::encode(&stored) };
+            let change = Change::Put { key: leader.keys().fencing(), value: record::encode_fencing(&stored) };
             let write = Write { change, expected_mod_revision: fencing.revision() };
             let outcome = leader.change_routes(&[], vec![write], vec![new_event]).await;
             match &outcome {
-                Ok(revision) => fencing.set_stored(target, *revision),
+                Ok(revision) => fencing.set_stored(Some(stored), *revision),
                 Err(_) if fencing.state() == FencingMode::Enabling => fencing.set(FencingMode::Off),
                 Err(_) => {}
             }
@@ -94,9 +110,14 @@ impl FencingSwitch {
         });
     }
 
-    /// Finishes switching fencing off once every datanode obeys its leases again.
-    pub fn tick(&mut self, cx: &Context) {
+    /// Ends the exemptions that are no longer needed, and finishes switching fencing off once every datanode obeys its
+    /// leases again.
+    pub fn tick(&mut self, cx: &Context, now: BootTime) {
         self.tasks.take_results();
+        if now >= self.check_exemptions_at {
+            self.check_exemptions_at = now + EXEMPTION_CHECK_INTERVAL;
+            self.end_exemptions(&cx.leader);
+        }
         let leader = Arc::clone(&cx.leader);
         let fencing = leader.leadership().fencing();
         if fencing.state() != FencingMode::Disabling {
@@ -111,11 +132,28 @@ impl FencingSwitch {
         let change = Change::Delete { key: leader.keys().fencing() };
         let write = Write { change, expected_mod_revision: fencing.revision() };
         match leader.change_routes(&[], vec![write], Vec::new()).await {
-            Ok(_) => fencing.set_stored(FencingMode::Off, 0),
+            Ok(_) => fencing.set_stored(None, 0),
             Err(error) => tracing::warn!(term = %leader.term(), %error, "failed to store that fencing mode is off; retrying"),
         }
         fencing.end_change();
     });
+    }
+
+    fn end_exemptions(&mut self, leader: &Leader) {
+        let fencing = leader.leadership().fencing();
+        let (earlier, exempt) = (std::mem::take(&mut self.unneeded_exemptions), fencing.exempt_storages());
+        if exempt.is_empty() {
+            return;
+        }
+        let members = leader.storage_members(|storage| fencing.is_exempt(storage));
+        for storage in exempt.into_iter().filter(|it| members.get(it).is_none_or(|it| it.may_end_exemption()))
+        {
+            if earlier.contains(&storage) {
+                leader.request_end_of_exemption(storage);
+            } else {
+                self.unneeded_exemptions.insert(storage);
+            }
+        }
     }
 
     /// Sends a barrier to each datanode whose permission to write past its leases was withdrawn.
@@ -171,8 +209,8 @@ async fn send_barrier(
 
 /// Raises or clears the warning about datanodes that stop writing without metasrv although fencing is on.
 pub fn report_lease_bound(leader: &Leader, now: BootTime) {
-    let nodes = if leader.leadership().fencing().allows_writes_past_lease() {
-        find_nodes(leader, lease_bound).into_iter().map(|(node, _)| node).collect()
+    let nodes = if leader.leadership().fencing().state() == FencingMode::On {
+        find_nodes(leader, |_, node| lease_bound(leader, node)).into_iter().map(|(node, _)| node).collect()
     } else {
         Vec::new()
     };
@@ -190,37 +228,43 @@ pub fn report_lease_bound(leader: &Leader, now: BootTime) {
 fn describe(leader: &Leader, connected: &Pushers) -> FencingResponse {
     let fencing = leader.leadership().fencing();
     let waits_for = match fencing.state() {
-        FencingMode::Off => unfenced_nodes(leader, connected),
+        FencingMode::Off => unfenced_nodes(leader, connected, &leader.plan_fencing()),
         FencingMode::Disabling => nodes_writing_past_lease(leader, connected),
         FencingMode::On => unconfirmed_nodes(leader, connected),
         FencingMode::Enabling => Vec::new(),
     };
-    let (state, lease_bound_nodes) = (fencing.state().name().to_owned(), list_lease_bound(leader));
-    FencingResponse { state, term: leader.term().0, waits_for, lease_bound_nodes }
+    FencingResponse {
+        state: fencing.state().name().to_owned(),
+        term: leader.term().0,
+        waits_for,
+        lease_bound_nodes: list_nodes(leader, |_, node| lease_bound(leader, node)),
+        exempt_storages: fencing.exempt_storages(),
+    }
 }
 
-/// Lists the datanodes that stop writing when their leases expire, even while fencing is on.
-fn list_lease_bound(leader: &Leader) -> Vec<String> {
-    list_nodes(leader, lease_bound)
+/// Selects a datanode that stops writing when its leases expire, even while fencing mode applies to its storage.
+fn lease_bound(leader: &Leader, node: &Node) -> Option<&'static str> {
+    (node.past_lease.is_lease_bound() && !node.is_dead() && !is_exempt(leader, node)).then_some("")
 }
 
-fn lease_bound(_: &NodeKey, node: &Node) -> Option<&'static str> {
-    (node.past_lease.is_lease_bound() && !node.is_dead()).then_some("")
+fn is_exempt(leader: &Leader, node: &Node) -> bool {
+    leader.leadership().fencing().is_exempt(&node.storage)
 }
 
 /// Lists the datanodes that have not yet reported that they write past their leases.
 fn unconfirmed_nodes(leader: &Leader, connected: &Pushers) -> Vec<String> {
     list_nodes(leader, |key, node| {
         let matters = !node.is_dead() && (connected.is_connected(key) || !node.regions.is_empty());
-        let is_known = node.writes_past_lease || node.past_lease.is_lease_bound();
+        let is_known = node.writes_past_lease || node.past_lease.is_lease_bound() || is_exempt(leader, node);
         (matters && !is_known).then_some("has not confirmed that it writes past its leases")
     })
 }
 
-/// Lists the datanodes that prevent fencing: their storage is not declared to reject older writers, or they
+/// Lists the datanodes that prevent fencing: they do not fence and `plan` does not exempt their storage, or they
 /// have regions and are disconnected. A disconnected datanode without regions is checked when it connects.
-fn unfenced_nodes(leader: &Leader, connected: &Pushers) -> Vec<String> {
+fn unfenced_nodes(leader: &Leader, connected: &Pushers, plan: &FencingPlan) -> Vec<String> {
     list_nodes(leader, |key, node| match connected.is_connected(key) {
+        _ if plan.exempts(&node.storage) => None,
         false if node.regions.is_empty() => None,
         false => Some("has regions but is not connected"),
         true if node.fences => None,
@@ -241,7 +285,7 @@ fn nodes_writing_past_lease(leader: &Leader, connected: &Pushers) -> Vec<String>
         })
     };
     list_nodes(leader, |key, node| match connected.is_connected(key) {
-        _ if node.regions.is_empty() || node.is_dead() => None,
+        _ if node.regions.is_empty() || node.is_dead() || is_exempt(leader, node) => None,
         false => Some("is not connected, and may still write past its leases"),
         true if node.writes_past_lease => Some("still writes past its leases"),
         true if !node.past_lease.is_settled() => Some("has not confirmed that it obeys its leases"),

@@ -78,7 +78,7 @@ impl FleetMonitor {
         let mut measured = NodeGauges::default();
         let mut gone = BTreeSet::new();
         let (mut not_lost, mut holders) = (0_usize, 0_usize);
-        let (mut changed, mut died) = (Vec::new(), Vec::new());
+        let (mut changed, mut died, mut gone_for_good) = (Vec::new(), Vec::new(), Vec::new());
         let (earlier_losses, mut doubted_holders) = (std::mem::take(&mut self.recent_losses), 0);
         cx.doubted_nodes.clear();
         for entry in cx.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode) {
@@ -111,7 +111,9 @@ impl FleetMonitor {
                 holders += usize::from(holds == Holds::Regions);
             }
             let is_down = entry.is_dead() || matches!(health, Health::Lost { .. });
-            measured.missing += usize::from(is_down && !cx.settings.is_cordoned(entry.key()));
+            let is_awaited = holds == Holds::Regions || !entry.is_automatic(entry.key());
+            measured.missing += usize::from(is_down && is_awaited && !cx.settings.is_cordoned(entry.key()));
+            gone_for_good.extend((is_down && !is_awaited).then_some(*entry.key()));
             died.extend((is_down && entry.has_uncounted_death()).then_some(*entry.key()));
             if holds == Holds::Regions && is_down {
                 gone.insert(*entry.key());
@@ -139,6 +141,9 @@ impl FleetMonitor {
         self.undecided_since = is_open.then(|| self.undecided_since.unwrap_or(now));
         cx.is_brake_undecided = self.undecided_since.is_some_and(|since| now.since(since) < MAX_UNDECIDED);
         cx.lost_nodes = gone;
+        // The brake still counts a recent loss.
+        gone_for_good.retain(|key| !self.recent_losses.contains(key));
+        cx.gone_for_good = gone_for_good;
         cx.node_counts = counted;
         self.counted_at = Some(now);
     }

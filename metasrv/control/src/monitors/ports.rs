@@ -119,6 +119,7 @@ impl PortProber {
         let listening = cx.leader.nodes().silence_clock();
         let datanodes = cx.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode);
         let mut due: Vec<(bool, NodeKey)> = datanodes
+            .filter(|entry| cx.leader.leadership().fencing().is_relied_on_for(&entry.storage))
             .filter(|entry| {
                 is_probe_useful(entry, &listening, now) || self.refusals.needs_probe(entry.key(), entry)
             })

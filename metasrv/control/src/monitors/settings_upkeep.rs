@@ -5,6 +5,7 @@
 //! | decommissioned | its setting stays, so that it is cordoned if it returns; beyond 1,000 the oldest setting is deleted |
 //! | decommissioned, and sends heartbeats again | an event is recorded, and it stays cordoned until `node uncordon` |
 //! | no regions, settings or connection, and silent for a day | its records are deleted, as by `node decommission` |
+//! | an automatic id, no regions or connection, and exited or lost | its records and its setting are deleted at once |
 //!
 //! The automatic removal serves fleets whose machines come and go with new ids, where no operator
 //! decommissions each one.
@@ -22,7 +23,7 @@ use metasrv_store::store::fenced::Write;
 
 use crate::context::Context;
 use crate::context::settings::{
-    self, ChangeOrigin, CommitResult, MAX_CHANGES_PER_CHECK, ReportTarget, SettingChange,
+    self, ChangeOrigin, CommitResult, MAX_CHANGES_PER_CHECK, ReportTarget, SettingChange, SettingSubject,
 };
 use crate::context::tasks::Tasks;
 use metasrv_leader::Node;
@@ -78,6 +79,7 @@ impl SettingsUpkeep {
         if now >= self.check_at {
             self.check_at = now + CHECK_INTERVAL;
             self.readmit_returned(cx, now);
+            self.remove_automatic(cx);
             for node in cx.settings.excess_decommissioned() {
                 if let Some(change) = cx.settings.delete_node_setting(cx.leader.keys(), node) {
                     self.commit(cx, change, ReportTarget::Nowhere);
@@ -129,12 +131,31 @@ impl SettingsUpkeep {
         let candidates = nodes.filter(|entry| is_departed(cx, entry.key(), entry, &listening, now, wall_ms));
         let departed: Vec<NodeKey> =
             candidates.map(|entry| *entry.key()).take(cx.leader.writer().batch_size()).collect();
-        if departed.is_empty() {
-            return;
-        }
         if departed.len() == cx.leader.writer().batch_size() {
             // More datanodes may be due for removal, so sweep again soon.
             self.sweep_at = now + CHECK_INTERVAL;
+        }
+        self.remove(cx, departed);
+    }
+
+    fn remove_automatic(&mut self, cx: &mut Context) {
+        let mut gone = std::mem::take(&mut cx.gone_for_good);
+        gone.retain(|key| is_unused(cx, key) && !cx.settings.is_changing(SettingSubject::Node(*key)));
+        gone.truncate(cx.leader.writer().batch_size().min(MAX_CHANGES_PER_CHECK));
+        // The setting goes first, because no later check would find it.
+        let (set, unset) =
+            gone.into_iter().partition::<Vec<_>, _>(|key| cx.settings.node_record(key).is_some());
+        for node in set {
+            if let Some(change) = cx.settings.delete_node_setting(cx.leader.keys(), node) {
+                self.commit(cx, change, ReportTarget::Nowhere);
+            }
+        }
+        self.remove(cx, unset);
+    }
+
+    fn remove(&mut self, cx: &Context, departed: Vec<NodeKey>) {
+        if departed.is_empty() {
+            return;
         }
         let leader = Arc::clone(&cx.leader);
         self.tasks.spawn(&cx.leader, async move {
@@ -161,7 +182,9 @@ fn is_departed(
         && (silent >= DEPARTED_AFTER || decommissioned)
         && (decommissioned || cx.settings.node_record(key).is_none())
         && matches!(cx.leader.nodes().health(node, listening, now), Health::Lost { since } if now.since(since) >= MIN_OBSERVED_LOSS)
-        && !cx.mailbox.pushers().is_connected(key)
-        && !cx.claims.is_draining(key)
-        && cx.claims.incoming(key) == 0
+        && is_unused(cx, key)
+}
+
+fn is_unused(cx: &Context, key: &NodeKey) -> bool {
+    !cx.mailbox.pushers().is_connected(key) && !cx.claims.is_draining(key) && cx.claims.incoming(key) == 0
 }

@@ -442,7 +442,7 @@ pub enum FencingCommand {
     Show,
     /// Turn fencing mode on, so that writes continue while metasrv or etcd is down
     ///
-    /// The storage of every datanode must reject writers with an older epoch. The command waits up to
+    /// The mode applies to each storage that rejects writers with an older epoch. The command waits up to
     /// 8 s for the datanodes to confirm the change.
     On {
         /// The reason to record in the event log.

@@ -133,12 +133,15 @@ pub struct IssueArgs {
     /// The role of the certificate, which determines its permissions
     #[arg(long, value_enum)]
     pub role: Role,
-    /// For a datanode: the names or IP addresses at which it is reached
+    /// For a datanode or sidecar: the names or IP addresses at which its clients reach it
     #[arg(long, value_name = "HOST,…", num_args = 1..)]
     pub hosts: Vec<String>,
     /// For a datanode: its id [default: the next unused one]
     #[arg(long, value_name = "N", value_parser = value::parse_node_id)]
     pub node_id: Option<u64>,
+    /// For a sidecar: its keyspace
+    #[arg(long, value_name = "NAME")]
+    pub keyspace: Option<String>,
     /// Validity period of the certificate [default: as for the hosts]
     #[arg(long, value_name = "DURATION")]
     pub valid_for: Option<String>,

@@ -420,7 +420,8 @@ fn a_missing_replica_is_a_fault_for_an_hour_and_then_a_warning() {
 #[test]
 fn fencing_mode_and_the_port_probe_are_shown_and_a_proxy_is_a_warning() {
     let mut evidence = healthy();
-    let fencing = FencingSummary { state: "on".to_owned(), available: false, lease_ms: 5_000 };
+    let fencing =
+        FencingSummary { state: "on".to_owned(), available: false, lease_ms: 5_000, exempt_storages: 0 };
     evidence.survey.replicas[0].status.as_mut().unwrap().fencing = Some(fencing);
     node(&mut evidence).port_probe = "verified".to_owned();
     let screen = unwrapped(&evidence);

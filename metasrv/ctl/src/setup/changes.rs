@@ -7,7 +7,7 @@ use metasrv_base::format::unknown_name;
 
 use super::directory::{Directory, shell_word};
 use super::host_name::HostName;
-use super::plan::{Client, Host, Plan, Service};
+use super::plan::{Client, Host, Plan, Role, Service};
 use super::{refusal, usage_error};
 use crate::cli::{HostCommand, HostsArgs, IssueArgs};
 use crate::exit::{Exit, Failure};
@@ -123,6 +123,7 @@ pub fn issue(args: &IssueArgs) -> Result<(), Failure> {
         name,
         role,
         node_id: args.node_id,
+        keyspace: args.keyspace.clone(),
         hosts,
         valid_for: args.valid_for.clone(),
     });
@@ -134,6 +135,7 @@ pub fn issue(args: &IssueArgs) -> Result<(), Failure> {
                 "Run datanode {id} with --tls-ca ca.pem --tls-certificate client.pem --tls-key client.key"
             )
         }
+        None if role == Role::Sidecar => "Pass it to `datanode sidecar` as --bundle".to_owned(),
         None => format!(
             "Pass it as --bundle, or make it a user's default with: metactl install {}",
             shell_word(&bundle)

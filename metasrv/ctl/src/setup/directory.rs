@@ -210,23 +210,32 @@ impl Directory {
     }
 
     fn write_client(&self, client: &Client, ca: &Signer) -> Result<(), Failure> {
+        let (keyspace, mut hosts) = (client.keyspace.as_deref().unwrap_or_default(), client.hosts.clone());
+        if client.role == Role::Sidecar {
+            hosts.extend(HostName::parse_list(&[Identity::sidecar_host(keyspace)]).map_err(usage_error)?);
+        }
         let identity = match client.role {
             Role::Operator => format!("operator/{}", client.name),
             Role::Viewer => "viewer".to_owned(),
             Role::Client => "frontend".to_owned(),
             Role::Datanode => self.node_identity(client.node_id.unwrap_or_default()),
+            Role::Sidecar => format!("sidecar/{}/{keyspace}", self.cluster_id()),
         };
         let valid_for =
             parse_validity(client.valid_for.as_ref().unwrap_or(&self.plan.valid_for)).map_err(usage_error)?;
         let bundle = self.client_bundle(&client.name);
-        let subject = Subject { file: "client", hosts: &client.hosts, identity: Some(identity), valid_for };
+        let subject = Subject { file: "client", hosts: &hosts, identity: Some(identity), valid_for };
         self.write_client_files(&bundle, &subject, ca)?;
         Manifest::new(&self.plan.id, &client.name).write(&bundle)
     }
 
     fn node_identity(&self, id: u64) -> String {
+        format!("datanode/{}/{id}", self.cluster_id())
+    }
+
+    fn cluster_id(&self) -> String {
         let cluster = self.plan.datanode.get("DATANODE_CLUSTER_ID").map(ToString::to_string);
-        format!("datanode/{}/{id}", cluster.as_deref().map_or("0", |it| it.trim_matches('"')))
+        cluster.as_deref().map_or("0", |it| it.trim_matches('"')).to_owned()
     }
 
     /// Writes the files that `metasrv_settings::bundle` reads.

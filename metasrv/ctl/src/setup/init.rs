@@ -46,6 +46,7 @@ pub fn init(args: &InitArgs) -> Result<(), Failure> {
         name: OPERATOR.to_owned(),
         role: Role::Operator,
         node_id: None,
+        keyspace: None,
         hosts: Vec::new(),
         valid_for: None,
     };

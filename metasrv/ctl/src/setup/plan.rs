@@ -44,6 +44,8 @@ pub enum Role {
     Client,
     /// Run a datanode of your own, such as a service on the shard layer
     Datanode,
+    /// Run any number of sidecars for one keyspace
+    Sidecar,
 }
 
 /// The description of a cluster.
@@ -95,6 +97,8 @@ pub struct Client {
     pub role: Role,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_id: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keyspace: Option<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hosts: Vec<HostName>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -205,7 +209,26 @@ impl Plan {
                     client.name
                 ));
             }
-            if client.role != Role::Datanode && (client.node_id.is_some() || !client.hosts.is_empty()) {
+            match (client.role, &client.keyspace) {
+                (Role::Sidecar, None) => {
+                    return Err(format!("{} is a sidecar, so it needs a --keyspace", client.name));
+                }
+                (Role::Sidecar, Some(_)) if client.node_id.is_some() => {
+                    return Err(format!(
+                        "{} is a sidecar, whose ids are automatic. Omit --node-id",
+                        client.name
+                    ));
+                }
+                (Role::Sidecar, Some(name)) => {
+                    metasrv_core::keyspace::check_name(name).map_err(|it| it.to_string())?
+                }
+                (_, Some(_)) => {
+                    return Err(format!("{} is no sidecar, so it takes no --keyspace", client.name));
+                }
+                (_, None) => {}
+            }
+            let has_port = matches!(client.role, Role::Datanode | Role::Sidecar);
+            if !has_port && (client.node_id.is_some() || !client.hosts.is_empty()) {
                 return Err(format!(
                     "{} is no datanode, so it takes neither --hosts nor --node-id",
                     client.name

@@ -11,7 +11,7 @@ impl Leader {
         match (responds, evidence.after_exit()) {
             _ if node.write_health.is_port_unreachable() => "unreachable",
             (_, Some(PortAfterExit::Open)) => "proxied",
-            _ if !self.leadership.fencing.is_relied_on() => "fencing_off",
+            _ if !self.leadership.fencing.is_relied_on_for(&node.storage) => "fencing_off",
             (None, _) => "unknown",
             (Some(false), _) => "silent",
             (Some(true), Some(PortAfterExit::Closed)) => "verified",

@@ -66,6 +66,11 @@ fn original_id(storage: &str) -> Option<&str> {
     storage.split_once(COPY_MARK).map(|(original, _)| original)
 }
 
+/// Returns the id that the datanodes of a storage report.
+pub(crate) fn original_storage(storage: &str) -> &str {
+    original_id(storage).unwrap_or(storage)
+}
+
 impl Node {
     /// Returns the storage instance of the recorded process. Empty if there is none or it is unknown.
     pub fn storage_instance(&self) -> &str {

@@ -37,6 +37,15 @@ pub async fn watch(
             );
             metrics.found.raise(Kind::ReplicaTooOld, &older.name, &what, clock.now());
         }
+        let has_exemptions = leader
+            .borrow()
+            .as_ref()
+            .is_some_and(|it| !it.leadership().fencing().exempt_storages().is_empty());
+        for older in members.iter().filter(|it| has_exemptions && it.knows_fencing && !it.knows_exemptions) {
+            let what =
+                format!("version {} cannot lead while a storage is exempt from fencing mode", older.version);
+            metrics.found.raise(Kind::ReplicaTooOld, &older.name, &what, clock.now());
+        }
         let wants_followers = leader.borrow().as_ref().is_some_and(|leader| leader.wants_followers());
         let members = if wants_followers { view.borrow().members.clone() } else { Vec::new() };
         for older in members.iter().filter(|member| !member.knows_followers) {

@@ -1,5 +1,6 @@
 //! Serves node heartbeats: the gRPC streams, the handler chain for each request, and UDP renewal.
 
+mod admission;
 pub mod collect_stats;
 pub mod framing;
 pub mod handlers;

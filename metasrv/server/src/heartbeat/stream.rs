@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use tonic::Status;
 use tracing::Instrument as _;
 
+use super::admission;
 use super::framing::RequestReader;
 use super::handlers::Context;
 use super::service::ReplicaState;
@@ -40,10 +41,6 @@ const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time that a heartbeat waits for its process to be recorded in the store.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Error message for a datanode that is rejected because its storage does not support fencing.
-const NOT_FENCING_MESSAGE: &str = "fencing mode is on, but this datanode does not report a storage that fences \
-                           (RegionServer::storage). Use such a storage, or run `metactl fencing off`";
-
 /// Minimum interval between a node's connection attempts. Sent to nodes in the heartbeat configuration.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -54,6 +51,7 @@ pub fn open(shared: Arc<ReplicaState>, who: Peer, requests: RequestReader) -> Re
     let stream = NodeStream {
         shared,
         caller: who,
+        permitted_keyspace: None,
         requests,
         sender,
         pushed,
@@ -74,6 +72,8 @@ struct NodeStream {
     shared: Arc<ReplicaState>,
     /// The identity in the connection's client certificate.
     caller: Peer,
+    /// The only keyspace that the certificate permits, if it is that of a sidecar.
+    permitted_keyspace: Option<Box<str>>,
     requests: RequestReader,
     /// Sender for messages pushed to the node. A clone is registered as the node's pusher.
     sender: ResponseSender,
@@ -278,7 +278,13 @@ impl NodeStream {
         let (header, sent) = limits::check_header(request.header.as_ref()).map_err(StreamEnd::Refused)?;
         let first = self.session.is_none();
         if first {
-            self.shared.admission.require_node(&self.caller, &sent).map_err(StreamEnd::Refused)?;
+            let permitted = self.shared.admission.require_node_or_sidecar(&self.caller, &sent);
+            self.permitted_keyspace = permitted.map_err(StreamEnd::Refused)?.map(Box::from);
+        }
+        if let Some(keyspace) = &self.permitted_keyspace {
+            admission::check_keyspace(keyspace, request, first).map_err(StreamEnd::Refused)?;
+        }
+        if first {
             let leading = Box::pin(self.shared.leading_for(request)).await;
             let Some(leader) = leading else { return self.not_leader(request, sent) };
             if header.installation != 0 && header.installation != leader.installation() {
@@ -306,11 +312,12 @@ impl NodeStream {
             }
             session.wait_for_predecessor(process, &peer.addr).await?;
             session.note_abilities(request);
-            if node.role == Role::Datanode
-                && !session.fences
-                && session.leader.leadership().fencing().is_required()
-            {
-                return Err(StreamEnd::Refused(Status::failed_precondition(NOT_FENCING_MESSAGE)));
+            let is_unfenced = node.role == Role::Datanode && !session.fences;
+            if is_unfenced {
+                self.shared
+                    .admit_unfenced(&session.leader, &session.storage)
+                    .await
+                    .map_err(StreamEnd::Refused)?;
             }
             match session
                 .leader
@@ -320,6 +327,10 @@ impl NodeStream {
                 ProcessStatus::Current => session.was_current = true,
                 ProcessStatus::Waiting => {}
                 ProcessStatus::Stale(known) => return Ok(stream_close::stale_response(session, known)),
+            }
+            if is_unfenced {
+                // The exemption may have ended while the process was being recorded.
+                admission::check_unfenced(&session.leader, &session.storage).map_err(StreamEnd::Refused)?;
             }
         }
         if session.was_current && header.installation == session.leader.installation() {

@@ -180,23 +180,24 @@ impl AdminService {
         let state = leader.leadership().fencing().state();
         FencingSummary {
             state: state.name().to_owned(),
-            available: state == FencingMode::Off && self.do_all_datanodes_fence(leader),
+            available: state == FencingMode::Off && self.can_switch_fencing_on(leader),
             lease_ms: millis(leader.timing().region_lease),
+            exempt_storages: u32::try_from(leader.leadership().fencing().exempt_storages().len())
+                .unwrap_or(u32::MAX),
         }
     }
 
-    /// Returns whether datanodes are connected, and `metactl fencing on` would accept all datanodes. A
+    /// Returns whether a datanode fences, and `metactl fencing on` would accept all datanodes. A
     /// disconnected datanode counts only if it has regions.
-    fn do_all_datanodes_fence(&self, leader: &ActiveLeader) -> bool {
-        let mut has_datanodes = false;
-        for node in leader.nodes().iter().filter(|node| node.key().role == Role::Datanode) {
-            match self.shared.group.pushers().is_connected(node.key()) {
-                true if node.fences => has_datanodes = true,
-                false if node.regions.is_empty() => {}
-                _ => return false,
-            }
-        }
-        has_datanodes
+    fn can_switch_fencing_on(&self, leader: &ActiveLeader) -> bool {
+        let plan = leader.plan_fencing();
+        let mut datanodes = leader.nodes().iter().filter(|node| node.key().role == Role::Datanode);
+        plan.has_fencing
+            && datanodes.all(|node| match self.shared.group.pushers().is_connected(node.key()) {
+                _ if plan.exempts(&node.storage) => true,
+                true => node.fences,
+                false => node.regions.is_empty(),
+            })
     }
 
     /// Returns this replica's status, with its assessment of the cluster.

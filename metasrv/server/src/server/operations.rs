@@ -94,7 +94,13 @@ impl OperationsService {
             &self.shared,
             |member| member.knows_fencing,
             "does not support fencing mode",
-        )
+        )?;
+        match self.shared.leading() {
+            Some(leader) if !leader.plan_fencing().exempt.is_empty() => {
+                self.shared.require_exemption_support()
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Adds each region's last reported size to the response, if the store has stats for it.

@@ -121,6 +121,7 @@ impl ReplicaParts {
             knows_ranges: true,
             knows_balance: true,
             knows_followers: true,
+            knows_exemptions: true,
             commit: metasrv_settings::build::commit().to_owned(),
         };
         let installations = InstallationTracker::new(&keys, Arc::clone(&clock), Arc::clone(&metrics), asked);

@@ -15,13 +15,13 @@ use std::sync::Arc;
 
 use metasrv_base::authorization::peer;
 use metasrv_control::ActiveLeader;
-use metasrv_core::id::{ClusterId, NodeId, NodeKey};
+use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId};
 use metasrv_leader::ControlError;
 use metasrv_proto::admin::certify_end_request::How;
 use metasrv_proto::admin::supervisor_server::Supervisor;
 use metasrv_proto::admin::{
-    CertifyEndRequest, CertifyEndResponse, LeaveRequest, LeaveResponse, OfferStorageRequest,
-    OfferStorageResponse,
+    CertifyCrashRequest, CertifyEndRequest, CertifyEndResponse, LeaveRequest, LeaveResponse,
+    OfferStorageRequest, OfferStorageResponse,
 };
 use tonic::{Request, Response, Status};
 
@@ -29,6 +29,9 @@ use super::grpc_status;
 use super::recover::Recoverer;
 use crate::heartbeat::service::ReplicaState;
 use relay::LeaveRelay;
+
+/// Maximum number of regions in a `CertifyCrashRequest`.
+const MAX_SUSPECTS: usize = 1_024;
 
 /// Implements the `Supervisor` gRPC service.
 pub struct SupervisorService {
@@ -48,7 +51,11 @@ impl SupervisorService {
         Arc::clone(&self.relay).run(Arc::clone(&self.shared))
     }
 
-    async fn certify(&self, request: &CertifyEndRequest) -> Result<CertifyEndResponse, Status> {
+    async fn certify(
+        &self,
+        request: &CertifyEndRequest,
+        suspects: Option<&[u64]>,
+    ) -> Result<CertifyEndResponse, Status> {
         check_process_id(request.node_id, request.incarnation_nonce)?;
         let Some(how) = &request.how else {
             return Err(Status::invalid_argument("how: an exit code or a signal must be set"));
@@ -59,6 +66,18 @@ impl SupervisorService {
             How::ExitCode(code) => format!("exit code {code}, reported by its supervisor"),
             How::Signal(signal) => format!("signal {signal}, reported by its supervisor"),
         };
+        if let Some(suspects) = suspects {
+            if suspects.len() > MAX_SUSPECTS {
+                return Err(Status::invalid_argument(format!(
+                    "suspect_region_ids: must have at most {MAX_SUSPECTS} ids"
+                )));
+            }
+            leader.note_crash_suspects(
+                &node,
+                request.incarnation_nonce,
+                suspects.iter().copied().map(RegionId).collect(),
+            );
+        }
         let ended = leader
             .confirm_exit(&node, request.incarnation_nonce, &how)
             .await
@@ -134,8 +153,19 @@ impl Supervisor for SupervisorService {
     ) -> Result<Response<CertifyEndResponse>, Status> {
         let node =
             NodeKey::datanode(ClusterId(request.get_ref().cluster_id), NodeId(request.get_ref().node_id));
-        self.shared.admission.require_node(&peer(&request), &node)?;
-        let result = self.certify(request.get_ref()).await;
+        self.shared.admission.require_node_or_sidecar(&peer(&request), &node)?;
+        let result = self.certify(request.get_ref(), None).await;
+        grpc_status::count_and_respond(&self.shared, "certify_end", result)
+    }
+
+    async fn certify_crash(
+        &self,
+        request: Request<CertifyCrashRequest>,
+    ) -> Result<Response<CertifyEndResponse>, Status> {
+        let end = request.get_ref().end.unwrap_or_default();
+        let node = NodeKey::datanode(ClusterId(end.cluster_id), NodeId(end.node_id));
+        self.shared.admission.require_node_or_sidecar(&peer(&request), &node)?;
+        let result = self.certify(&end, Some(&request.get_ref().suspect_region_ids)).await;
         grpc_status::count_and_respond(&self.shared, "certify_end", result)
     }
 
@@ -154,7 +184,7 @@ impl Supervisor for SupervisorService {
             NodeKey::datanode(ClusterId(request.get_ref().cluster_id), NodeId(request.get_ref().node_id));
         let caller = peer(&request);
         if !caller.0.as_deref().is_some_and(|identity| identity.is_replica()) {
-            self.shared.admission.require_node(&caller, &node)?;
+            self.shared.admission.require_node_or_sidecar(&caller, &node)?;
         }
         let result = self.handle_leave(request.get_ref()).await;
         grpc_status::count_and_respond(&self.shared, "leave", result)

@@ -294,7 +294,7 @@ impl Assessor {
                 let regions = u64::try_from(self.shared.metrics.regions.get()).unwrap_or_default();
                 (
                     Some((self.name.clone(), leader.term(), now)),
-                    Some((regions, leader.leadership().fencing().allows_writes_past_lease())),
+                    Some((regions, leader.leadership().fencing().state() == metasrv_leader::FencingMode::On)),
                 )
             }
             None => {

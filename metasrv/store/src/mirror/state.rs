@@ -154,7 +154,13 @@ impl MirroredState {
             KeyKind::NodeSettings(node) => decode_into_map(&mut self.node_settings, node, record),
             KeyKind::FailoverSettings => decode_into_slot(&mut self.failover_settings, record),
             KeyKind::BalanceSettings => decode_into_slot(&mut self.balance_settings, record),
-            KeyKind::Fencing => decode_into_slot(&mut self.fencing, record),
+            KeyKind::Fencing => match record::decode_fencing(record) {
+                Ok(value) => {
+                    self.fencing = Some(Versioned { value, revision: record.mod_revision });
+                    None
+                }
+                Err(error) => Some(Unreadable::Record(error)),
+            },
             KeyKind::Procedure(id) => match record::decode(record) {
                 Ok(value) => {
                     self.procedures.insert(id, Versioned { value, revision: record.mod_revision });

@@ -278,9 +278,9 @@ pub fn storage_rewound(node: &NodeKey, regions: &[u64]) -> StoredEvent {
     StoredEvent { region_id, ..node_event(EventKind::StorageRewound, node, &why) }
 }
 
-/// Returns the event for a node that the leader removed because it had no regions and was silent for a day.
+/// Returns the event for a node that the leader removed because it had no regions and was gone for good.
 pub fn node_forgotten(node: &NodeKey) -> StoredEvent {
-    node_event(EventKind::NodeForgotten, node, "the node has no regions, and has been silent for a day")
+    node_event(EventKind::NodeForgotten, node, "the node has no regions, and is not expected to return")
 }
 
 /// Returns the event for a pause of all failovers, for the duration `lasts`.

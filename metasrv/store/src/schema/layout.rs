@@ -111,7 +111,7 @@ pub const LAYOUT: &[KeyKind] = &[
     KeyKind {
         pattern: "order/fencing",
         record: "FencingRecord",
-        description: "Records that fencing mode is on, or is being switched off.",
+        description: "Records that fencing mode is on or is being switched off, and lists the exempt storages.",
     },
     KeyKind {
         pattern: "order/failover",

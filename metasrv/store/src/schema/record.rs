@@ -4,22 +4,27 @@
 //! | --- | --- |
 //! | 1 | all other records |
 //! | 2 | routes with a key range, so that a version without range support refuses to lead |
+//! | 3 | a fencing record with exempt storages, so that a version without exemptions refuses to lead |
 
 use std::ops::RangeInclusive;
 
+use metasrv_core::exemption;
 use metasrv_core::guard::{Rule, carried};
 use metasrv_core::id::Term;
 use metasrv_core::stats::Batch;
-use metasrv_proto::admin::{NodeStat, RouteRecord, StatsRecord, StoredRegionStat};
+use metasrv_proto::admin::{FencingRecord, NodeStat, RouteRecord, StatsRecord, StoredRegionStat};
 use prost::Message;
 
 use crate::store::Record;
 
-/// Format byte of all records except routes with a key range.
+/// Format byte of most records.
 const FORMAT: u8 = 1;
 
 /// Format byte of routes with a key range.
 const RANGED_ROUTE_FORMAT: u8 = 2;
+
+/// Format byte of a fencing record with exempt storages.
+const EXEMPTING_FORMAT: u8 = 3;
 
 /// Format bytes that a newer version may write, since formats are numbered consecutively. Any other unknown
 /// first byte, such as that of plain text, means corruption.
@@ -50,7 +55,7 @@ pub struct RecordError {
     pub is_newer: bool,
 }
 
-/// Encodes a record for the store. Use [`encode_route`] for routes.
+/// Encodes a record for the store. Routes and the fencing record have their own functions.
 pub fn encode<M: Message>(message: &M) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(message.encoded_len().saturating_add(1));
     bytes.push(FORMAT);
@@ -77,7 +82,21 @@ pub fn decode_route(stored: &Record) -> Result<RouteRecord, RecordError> {
     decode_as(stored, &[FORMAT, RANGED_ROUTE_FORMAT])
 }
 
-/// Decodes a stored record. Use [`decode_route`] for routes.
+/// Encodes the fencing record for the store, in format 3 if it exempts a storage.
+pub fn encode_fencing(fencing: &FencingRecord) -> Vec<u8> {
+    let bars_older = exemption::bars_older_leaders(!fencing.exempt_storages.is_empty());
+    [vec![if bars_older { EXEMPTING_FORMAT } else { FORMAT }], fencing.encode_to_vec()].concat()
+}
+
+/// Decodes a stored fencing record of either format.
+///
+/// # Errors
+/// [`RecordError`] if the record is corrupt or has a newer format.
+pub fn decode_fencing(stored: &Record) -> Result<FencingRecord, RecordError> {
+    decode_as(stored, &[FORMAT, EXEMPTING_FORMAT])
+}
+
+/// Decodes a stored record. Routes and the fencing record have their own functions.
 ///
 /// # Errors
 /// [`RecordError`] if the record is corrupt or has a newer format.
@@ -234,5 +253,17 @@ mod tests {
                 let _ = decode::<TermRecord>(&record);
             }
         }
+    }
+
+    #[test]
+    fn only_an_exemption_changes_the_format_of_the_fencing_record() {
+        let plain = FencingRecord { term: 2, ..FencingRecord::default() };
+        assert_eq!(encode_fencing(&plain), [1, 0x20, 2]);
+        assert_eq!(decode_fencing(&stored(vec![1, 0x20, 2])), Ok(plain.clone()));
+        let exempting = FencingRecord { exempt_storages: vec!["a".to_owned()], ..plain };
+        let record = stored(vec![3, 0x20, 2, 0x2a, 1, b'a']);
+        assert_eq!(encode_fencing(&exempting), record.value);
+        assert_eq!(decode_fencing(&record), Ok(exempting));
+        assert!(decode::<FencingRecord>(&record).unwrap_err().is_newer, "as in the released versions");
     }
 }

@@ -17,7 +17,7 @@ use metasrv_core::procedure::ProcedureId;
 use metasrv_core::procedure::migrate::{Migration, State};
 use metasrv_proto::admin::{
     BalanceOrderRecord, CandidateRecord, CheckStoreResponse, CounterRecord, EventsRecord,
-    FailoverOrderRecord, FencingRecord, Finding, InstallationRecord, KeyRange, KeyspaceRecord, KeyspaceState,
+    FailoverOrderRecord, Finding, InstallationRecord, KeyRange, KeyspaceRecord, KeyspaceState,
     NodeLeaseRecord, NodeOrderRecord, NodeRecord, PlacementRecord, ProcedureRecord, RecoveryRecord,
     SpareRecord, StatsRecord, TermRecord,
 };
@@ -235,8 +235,10 @@ impl<'a> RecordChecker<'a> {
             let term = self.read::<BalanceOrderRecord>(stored).map(|order| order.term);
             self.check_term(key, term.unwrap_or_default());
         } else if key == keys.fencing() {
-            let term = self.read::<FencingRecord>(stored).map(|fencing| fencing.term);
-            self.check_term(key, term.unwrap_or_default());
+            match record::decode_fencing(stored) {
+                Ok(fencing) => self.check_term(key, fencing.term),
+                Err(error) => self.findings.add(key, error.why),
+            }
         } else if let Some(name) = keys.parse_keyspace(key) {
             if let Some(keyspace) = self.read::<KeyspaceRecord>(stored) {
                 self.check_term(key, keyspace.term);

@@ -148,7 +148,8 @@ impl Diagnosis<'_> {
     fn absence(&mut self, key: &NodeKey, node: &Node, region: RegionId) -> Fault {
         let (cx, now) = (self.cx, self.now);
         let (leader, silence) = (&cx.leader, presence::silence(cx, node, now));
-        let leased_for = match node.is_dead() || leader.leadership().fencing().is_relied_on() {
+        let leased_for = match node.is_dead() || leader.leadership().fencing().is_relied_on_for(&node.storage)
+        {
             true => Duration::ZERO,
             false => {
                 let own = node.holder.last_grant().map_or(now, |at| at + leader.timing().grant_wait());

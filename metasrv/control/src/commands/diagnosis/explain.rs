@@ -196,7 +196,7 @@ fn describe_failover(
         gone: &gone,
         grant_wait: cx.leader.timing().grant_wait(),
         old_leases_expired_at: cx.leader.leadership().old_leases_expired_at(),
-        storages_refuse: cx.leader.leadership().fencing().is_relied_on(),
+        storages_refuse: cx.leader.leadership().fencing().is_relied_on_for(&entry.storage),
         verdict: &verdict,
         restarting: &restarting,
         candidates,

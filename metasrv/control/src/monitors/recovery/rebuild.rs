@@ -250,10 +250,11 @@ pub(super) async fn prepare(
 /// Returns whether a datanode may still have a lease for keys that the plan gives to another region.
 fn must_wait(leader: &Leader, leased_until: BootTime) -> bool {
     let (now, leadership) = (leader.clock().now(), leader.leadership());
-    let leased = match leadership.fencing().is_relied_on() {
-        true => Duration::ZERO,
-        false => leadership.old_leases_expired_at().max(leased_until).since(now),
-    };
+    let leased =
+        match leadership.fencing().is_relied_on() && leadership.fencing().exempt_storages().is_empty() {
+            true => Duration::ZERO,
+            false => leadership.old_leases_expired_at().max(leased_until).since(now),
+        };
     let left = leased.max(CONNECT_TIME.saturating_sub(leader.nodes().silence_clock().elapsed(now)));
     if !left.is_zero() {
         leader.recovery().pending =
