@@ -120,6 +120,9 @@ mod open_request;
 mod region_server;
 mod response_handler;
 pub mod shard;
+#[cfg(feature = "sidecar")]
+#[doc(hidden)]
+pub mod sidecar;
 mod storage_id;
 mod supervisor;
 #[cfg(feature = "testing")]

@@ -48,14 +48,14 @@ mod blocking;
 mod change_log;
 mod codec;
 mod copy;
-mod error;
+pub(crate) mod error;
 mod following;
-mod forward;
+pub(crate) mod forward;
 #[cfg(feature = "http")]
 pub mod http;
 mod kind;
-mod metrics;
-mod node;
+pub(crate) mod metrics;
+pub(crate) mod node;
 mod options;
 #[cfg(feature = "process")]
 mod process;

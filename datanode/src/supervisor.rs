@@ -40,7 +40,7 @@ const STABLE_RUN_TIME: Duration = Duration::from_secs(10);
 const CERTIFY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time that an exiting supervisor waits for its last exit certificates to be delivered.
-const FINAL_CERTIFY_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const FINAL_CERTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of exit certificates in flight. Below this limit, a restart does not wait for metasrv's
 /// response.
@@ -121,10 +121,7 @@ impl Supervisor {
     /// # Errors
     /// Fails if a worker cannot be started.
     pub async fn run(&self, mut command: impl FnMut(Incarnation) -> Command) -> Result<ExitStatus> {
-        let mut stop = StopSignals {
-            terminate: signal(SignalKind::terminate())?,
-            interrupt: signal(SignalKind::interrupt())?,
-        };
+        let mut stop = StopSignals::install()?;
         let mut certificates = JoinSet::new();
         let mut waits = RESTART_BACKOFF.start();
         loop {
@@ -162,31 +159,50 @@ impl Supervisor {
     }
 
     fn certificate(&self, incarnation: Incarnation, status: ExitStatus) -> CertifyEndRequest {
-        let number = |number: i32| u32::try_from(number).unwrap_or(0);
-        let how = match status.signal() {
-            Some(signal) => How::Signal(number(signal)),
-            None => How::ExitCode(number(status.code().unwrap_or(0))),
-        };
         let installation = self.data_path.as_deref().map_or(Ok(0), read_installation);
         CertifyEndRequest {
-            cluster_id: self.client.config().cluster_id,
-            node_id: self.client.config().member_id,
-            node_epoch: incarnation.epoch,
-            incarnation_nonce: incarnation.nonce,
-            how: Some(how),
             installation: installation.unwrap_or(0),
+            ..exit_certificate(&self.client, incarnation, status)
         }
     }
 }
 
+/// Returns the report that a process of the client's node has exited.
+pub(crate) fn exit_certificate(
+    client: &MetaClient,
+    incarnation: Incarnation,
+    status: ExitStatus,
+) -> CertifyEndRequest {
+    let number = |number: i32| u32::try_from(number).unwrap_or(0);
+    let how = match status.signal() {
+        Some(signal) => How::Signal(number(signal)),
+        None => How::ExitCode(number(status.code().unwrap_or(0))),
+    };
+    CertifyEndRequest {
+        cluster_id: client.config().cluster_id,
+        node_id: client.config().member_id,
+        node_epoch: incarnation.epoch,
+        incarnation_nonce: incarnation.nonce,
+        how: Some(how),
+        installation: client.installation(),
+    }
+}
+
 /// The signals that stop a supervisor. Each is forwarded to the worker.
-struct StopSignals {
+pub(crate) struct StopSignals {
     terminate: Signals,
     interrupt: Signals,
 }
 
 impl StopSignals {
-    async fn recv(&mut self) -> Signal {
+    pub fn install() -> Result<StopSignals> {
+        Ok(StopSignals {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+        })
+    }
+
+    pub async fn recv(&mut self) -> Signal {
         tokio::select! {
             _ = self.terminate.recv() => Signal::TERM,
             _ = self.interrupt.recv() => Signal::INT,

@@ -3,13 +3,20 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use clap::{ArgMatches, Command};
-use metasrv_settings::{Environment, Problem, Program, Setting, Settings, Source, setting};
+use metasrv_settings::{Environment, Problem, Program, Setting, Settings, Source, bundle, setting};
 
 /// Default gRPC port of metasrv, which error messages suggest.
 pub const METASRV_PORT: u16 = 3002;
+
+/// Address of the metasrv replica to use if no flag, variable or bundle names one.
+pub const LOCAL_REPLICA: &str = "127.0.0.1:3002";
+
+/// The settings that name TLS files, in the order of [`metasrv_tls::TlsFiles::from_paths`].
+pub const TLS_FILE_SETTINGS: [&str; 3] = ["tls-ca", "tls-certificate", "tls-key"];
 
 /// The settings of `datanode run`.
 const SETTINGS: &[Setting] = &[
@@ -201,45 +208,120 @@ const SETTINGS: &[Setting] = &[
 
 const PROGRAM: Program = Program { prefix: "DATANODE", settings: SETTINGS, others: &[] };
 
+/// The settings of `datanode sidecar` that `datanode run` lacks, or that differ from its own.
+const SIDECAR_ONLY: &[Setting] = &[
+    setting("keyspace", "NAME", None, "The keyspace whose regions the application serves [required]"),
+    setting("work", "", None, "Call POST /metasrv/v1/work again and again for each region"),
+    setting("regions", "N", None, "If the keyspace does not exist, create it with this many hash regions"),
+    setting(
+        "addr",
+        "IP:PORT",
+        None,
+        "Address to listen on for clients and other sidecars [default: a free port of 127.0.0.1]",
+    ),
+    setting(
+        "advertise-addr",
+        "HOST:PORT",
+        None,
+        "Address at which other sidecars and metasrv reach this one [default: that of --addr, or for a wildcard, the \
+         address from which metasrv is reached]",
+    ),
+    setting(
+        "app-port",
+        "N",
+        None,
+        "The application's port on 127.0.0.1, which it gets as PORT [default: a free port]",
+    ),
+    setting(
+        "http-addr",
+        "IP:PORT",
+        None,
+        "Address at which to serve /ready and /metrics, without TLS [default: none]",
+    ),
+    setting(
+        "allow-overlap",
+        "",
+        None,
+        "Declare that the application's storage checks epochs, or that two owners are harmless. In fencing mode, \
+         calls then continue without metasrv, and no move waits for them",
+    ),
+    setting(
+        "call-timeout",
+        "DURATION",
+        Some("30s"),
+        "Time limit of a request. A hook that exceeds it kills the application",
+    ),
+    setting(
+        "hang-timeout",
+        "DURATION",
+        Some("5s"),
+        "Kill the application if it does not respond for this long. 0s means never",
+    ),
+    setting("start-timeout", "DURATION", Some("60s"), "Time limit for the application's first response"),
+    setting(
+        "shutdown-timeout",
+        "DURATION",
+        Some("8s"),
+        "Time limit for moving the regions away and stopping the application after SIGTERM",
+    ),
+    setting("node-id", "N", None, "Id of this sidecar, unique in its cluster [default: an automatic id]"),
+    setting(
+        "metasrv",
+        "HOST:PORT,…",
+        None,
+        "Addresses of one or more metasrv replicas [default: METACTL_METASRV, the bundle's addresses, or 127.0.0.1:3002]",
+    ),
+    setting(
+        "tls-certificate",
+        "FILE",
+        None,
+        "Certificate to present (PEM), from `metactl cert issue --role sidecar`. Enables TLS on the sidecar's port",
+    ),
+];
+
+/// The settings that `datanode sidecar` shares with `datanode run`.
+const SIDECAR_SHARED: [&str; 10] = [
+    "tls-ca",
+    "tls-key",
+    "tls-clients",
+    "cluster-id",
+    "zone",
+    "host",
+    "weight",
+    "max-regions",
+    "log-level",
+    "log-format",
+];
+
+static SIDECAR_SETTINGS: LazyLock<Vec<Setting>> = LazyLock::new(|| {
+    SIDECAR_ONLY.iter().chain(SIDECAR_SHARED.iter().filter_map(|name| PROGRAM.named(name))).copied().collect()
+});
+
+fn sidecar_program() -> Program {
+    Program { settings: &SIDECAR_SETTINGS, ..PROGRAM }
+}
+
 /// The settings that `datanode health` needs: the datanode's addresses and TLS files.
 const PROBE_SETTINGS: [&str; 6] =
     ["grpc-addr", "advertise-addr", "tls-ca", "tls-certificate", "tls-key", "tls-clients"];
 
 /// Unvalidated command-line values, by setting name.
-#[derive(Clone, Default, Debug)]
-pub struct Flags(BTreeMap<&'static str, String>);
-
-impl clap::Args for Flags {
-    fn augment_args(command: Command) -> Command {
-        PROGRAM.augment(command, |_| true)
-    }
-
-    fn augment_args_for_update(command: Command) -> Command {
-        Flags::augment_args(command)
-    }
+#[derive(Clone, Debug)]
+pub struct Flags {
+    program: Program,
+    values: BTreeMap<&'static str, String>,
 }
 
-impl clap::FromArgMatches for Flags {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<Flags, clap::Error> {
-        Ok(Flags(PROGRAM.flag_values(matches)))
-    }
-
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        *self = Flags::from_arg_matches(matches)?;
-        Ok(())
-    }
-}
-
-/// Defines a clap argument group with a subset of the settings.
-macro_rules! some_flags {
-    ($(#[$attribute:meta])* $name:ident, $names:expr) => {
+/// Defines a clap argument group with those settings of a program that a filter selects.
+macro_rules! flag_group {
+    ($(#[$attribute:meta])* $name:ident, $program:expr, $is_meant:expr) => {
         $(#[$attribute])*
-        #[derive(Clone, Default, Debug)]
+        #[derive(Clone, Debug)]
         pub struct $name(pub Flags);
 
         impl clap::Args for $name {
             fn augment_args(command: Command) -> Command {
-                PROGRAM.augment(command, |setting| $names.contains(&setting.name))
+                $program.augment(command, $is_meant)
             }
 
             fn augment_args_for_update(command: Command) -> Command {
@@ -249,14 +331,32 @@ macro_rules! some_flags {
 
         impl clap::FromArgMatches for $name {
             fn from_arg_matches(matches: &ArgMatches) -> Result<$name, clap::Error> {
-                Flags::from_arg_matches(matches).map($name)
+                Ok($name(Flags { program: $program, values: $program.flag_values(matches) }))
             }
 
             fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-                self.0.update_from_arg_matches(matches)
+                *self = $name::from_arg_matches(matches)?;
+                Ok(())
             }
         }
     };
+}
+
+/// Defines a clap argument group with a subset of the settings of `datanode run`.
+macro_rules! some_flags {
+    ($(#[$attribute:meta])* $name:ident, $names:expr) => {
+        flag_group!($(#[$attribute])* $name, PROGRAM, |setting| $names.contains(&setting.name));
+    };
+}
+
+flag_group! {
+    /// The settings of `datanode run`.
+    RunFlags, PROGRAM, |_| true
+}
+
+flag_group! {
+    /// The settings of `datanode sidecar`.
+    SidecarFlags, sidecar_program(), |_| true
 }
 
 some_flags! {
@@ -299,16 +399,16 @@ pub struct Reader {
 impl Reader {
     /// Creates a reader over the flags and environment variables. Flags take precedence.
     pub fn new(flags: &Flags, environment: impl IntoIterator<Item = (OsString, OsString)>) -> Reader {
-        let environment = Environment::read(&PROGRAM, environment);
-        let mut settings = Settings::with_defaults(&PROGRAM);
-        settings.overlay(&PROGRAM, &environment, &flags.0);
+        let environment = Environment::read(&flags.program, environment);
+        let mut settings = Settings::with_defaults(&flags.program);
+        settings.overlay(&flags.program, &environment, &flags.values);
         let said = |problems: &[Problem]| problems.iter().map(Problem::to_string).collect::<Vec<_>>();
         let warnings = [said(&environment.misspelt), said(&environment.ignored)].concat();
         Reader { settings, problems: said(&environment.unreadable), warnings }
     }
 
     /// Takes the settings `names` from their `METACTL_` variables, unless one of them is already set.
-    pub fn fall_back_to_metactl(&mut self, names: &[&str]) {
+    fn fall_back_to_metactl(&mut self, names: &[&str]) {
         if names.iter().any(|name| self.settings.text(name).is_some()) {
             return;
         }
@@ -320,9 +420,24 @@ impl Reader {
         self.problems.extend(environment.unreadable.iter().map(Problem::to_string));
     }
 
-    /// Gives the setting `name` a value, unless it has one.
-    pub fn set_default(&mut self, name: &'static str, text: String) {
-        self.settings.derive(name, text);
+    /// Supplies the replicas and TLS files that are missing: from the variables of `metactl`, and then from a bundle.
+    /// Only the `named` bundle counts if there is one.
+    pub fn fall_back_to_bundle(&mut self, named: Option<&Path>) {
+        // An explicit address may belong to another cluster than metactl's certificates.
+        if named.is_none() && self.text("metasrv").is_none() {
+            self.fall_back_to_metactl(&["metasrv"]);
+            self.fall_back_to_metactl(&TLS_FILE_SETTINGS);
+        }
+        match bundle::find(named, self.text("metasrv").as_deref(), self.text("tls-ca").is_some()) {
+            Ok(None) => {}
+            Ok(Some(bundle)) => {
+                self.settings.derive("metasrv", bundle.replicas);
+                for (name, path) in TLS_FILE_SETTINGS.into_iter().zip(bundle.files) {
+                    self.settings.derive(name, path.display().to_string());
+                }
+            }
+            Err(why) => self.problems.push(why),
+        }
     }
 
     /// Parses a setting's value or default with `read`. Returns `None` if there is neither, or after

@@ -33,6 +33,7 @@ mod region;
 mod regions;
 mod segment;
 mod service;
+mod sidecar;
 mod stale_guards;
 mod storage;
 mod tls;
@@ -88,7 +89,7 @@ const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(60);
 
 #[derive(Parser)]
 #[command(name = "datanode", version = build::version_with_commit())]
-#[command(about = "Run the reference datanode, a key-value store, or read and write its keys")]
+#[command(about = "Run the reference datanode, a key-value store, or a sidecar for your own application")]
 #[command(max_term_width = 100, after_help = "Example:\n  datanode put --keyspace users ada 1815")]
 #[command(subcommand_required = true, arg_required_else_help = true)]
 struct Cli {
@@ -103,6 +104,11 @@ enum Command {
         after_help = "Example:\n  datanode run --node-id 1 --metasrv 127.0.0.1:3002 --data d1 --shared regions"
     )]
     Run(Box<Options>),
+    /// Run an application in any language as a datanode, and call it over HTTP
+    #[command(
+        after_help = "Example:\n  datanode sidecar --keyspace jobs --regions 8 --work -- python3 worker.py"
+    )]
+    Sidecar(Box<sidecar::SidecarOptions>),
     /// Set the value of a key
     #[command(after_help = "Example:\n  datanode put --keyspace users ada 1815")]
     Put(client::PutOptions),
@@ -141,6 +147,9 @@ enum Command {
     /// Run the worker process of `run --supervised`
     #[command(name = worker::WORKER_COMMAND, hide = true)]
     Worker(Box<WorkerOptions>),
+    /// Run the application of `sidecar`
+    #[command(name = sidecar::LAUNCH_COMMAND, hide = true)]
+    Launch(sidecar::LaunchOptions),
 }
 
 /// Runs the command that the process was started with.
@@ -189,6 +198,11 @@ pub fn main() -> ExitCode {
         Command::Storage(command) => return run_command(command.run()),
         #[cfg(not(feature = "object"))]
         Command::Storage { .. } => return report_failure(EXIT_USAGE, bucket::NOT_BUILT),
+        Command::Sidecar(options) => return run_sidecar(*options),
+        Command::Launch(options) => {
+            let CommandFailure { code, why } = options.exec();
+            return report_failure(code, &why);
+        }
         Command::Run(options) => (*options, None),
         Command::Worker(worker) => match worker.tie_to_parent() {
             Ok(()) => (worker.options, Some(worker.incarnation)),
@@ -197,12 +211,7 @@ pub fn main() -> ExitCode {
     };
     let settings = match options.check() {
         Ok(settings) => settings,
-        Err(problems) => {
-            for problem in problems {
-                eprintln!("error: {problem}");
-            }
-            return ExitCode::from(EXIT_USAGE);
-        }
+        Err(problems) => return report_usage(&problems),
     };
     let descriptors = Descriptors::acquire();
     let result = match settings.supervised && incarnation.is_none() {
@@ -235,6 +244,30 @@ fn runtime_failure(error: std::io::Error) -> CommandFailure {
 fn report_failure(code: u8, why: &str) -> ExitCode {
     eprintln!("error: {why}");
     ExitCode::from(code)
+}
+
+fn report_usage(problems: &[String]) -> ExitCode {
+    problems.iter().for_each(|problem| eprintln!("error: {problem}"));
+    ExitCode::from(EXIT_USAGE)
+}
+
+fn run_sidecar(options: sidecar::SidecarOptions) -> ExitCode {
+    // The kernel kills the application when the thread that started it exits, so everything runs on this one.
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => return report_failure(EXIT_FAILURE, &runtime_failure(error).why),
+    };
+    let code = runtime.block_on(async {
+        let ended = match options.check() {
+            Ok(settings) => sidecar::run(settings).await,
+            Err(problems) => return report_usage(&problems),
+        };
+        let (code, why) = ended.unwrap_or_else(|failure| (failure.code, Some(failure.why)));
+        metasrv_trace::stderr::finish(why.as_deref());
+        ExitCode::from(code)
+    });
+    runtime.shutdown_background();
+    code
 }
 
 fn run_supervisor(settings: Settings) -> Result<u8, CommandFailure> {

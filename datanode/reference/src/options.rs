@@ -16,7 +16,7 @@ use metasrv_tls::{Clients, ServerTls, TlsFiles};
 use metasrv_trace::export::Export;
 
 use super::bucket::BucketSettings;
-use super::flags::{Flags, METASRV_PORT, Reader};
+use super::flags::{METASRV_PORT, Reader, RunFlags};
 use super::logging::LogFormat;
 use super::tls::{CertificateSubject, DatanodeTls};
 
@@ -33,7 +33,7 @@ const FOLLOW_INTERVALS: RangeInclusive<Duration> = Duration::from_millis(10)..=D
 #[derive(Args, Debug)]
 pub struct Options {
     #[command(flatten)]
-    flags: Flags,
+    flags: RunFlags,
     /// Keep writing after the lease has ended, ignoring fencing; for tests that must detect this
     #[arg(long, hide = true)]
     write_without_right: bool,
@@ -105,7 +105,8 @@ fn failpoint(argument: &str) -> Result<(), String> {
     fail::cfg(point, actions)
 }
 
-fn node_id(text: &str) -> Result<u64, String> {
+/// Parses `--node-id`.
+pub fn node_id(text: &str) -> Result<u64, String> {
     // `metactl` prints ids such as `d3`.
     match value::number(text).or_else(|why| value::node_id(text).map_err(|_| why))? {
         0 => Err("must be at least 1, because datanode ids start at 1".to_owned()),
@@ -113,11 +114,28 @@ fn node_id(text: &str) -> Result<u64, String> {
     }
 }
 
-fn label(text: &str) -> Result<String, String> {
+/// Parses `--zone` or `--host`.
+pub fn label(text: &str) -> Result<String, String> {
     if text.len() > MAX_LABEL_BYTES {
         return Err(format!("must have at most {MAX_LABEL_BYTES} bytes"));
     }
     Ok(text.to_owned())
+}
+
+/// Parses `--weight`.
+pub fn weight(text: &str) -> Result<u32, String> {
+    match value::number(text)? {
+        0 => {
+            Err("must be at least 1. To keep new regions off a datanode, use `metactl node cordon`"
+                .to_owned())
+        }
+        weight => Ok(weight),
+    }
+}
+
+/// Parses `--advertise-addr`.
+pub fn advertise_addr(text: &str) -> Result<String, String> {
+    address::to_advertise(parse_address(text).as_deref().unwrap_or(text), DATANODE_PORT)
 }
 
 fn keyspaces(text: &str) -> Result<Vec<String>, String> {
@@ -158,17 +176,13 @@ impl Options {
         self,
         environment: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Settings, Vec<String>> {
-        let mut reader = Reader::new(&self.flags, environment);
+        let mut reader = Reader::new(&self.flags.0, environment);
         let node_id = reader.require("node-id", node_id);
         let metasrv =
             reader.require("metasrv", |text| address::each_to_connect_to(text, METASRV_PORT, parse_address));
         let grpc_addr = reader.get("grpc-addr", |text| address::to_listen_on(text, DATANODE_PORT));
         let http_addr = reader.get("http-addr", |text| address::to_listen_on(text, DATANODE_PORT + 1));
-        let weight = reader.get("weight", |text| match value::number(text)? {
-            0 => Err("must be at least 1. To keep new regions off a datanode, use `metactl node cordon`"
-                .to_owned()),
-            weight => Ok(weight),
-        });
+        let weight = reader.get("weight", weight);
         let max_regions = reader.get("max-regions", value::number);
         let heartbeat_interval = reader.get("heartbeat-interval", heartbeat_interval);
         let follow_interval = reader.get("follow-interval", follow_interval);
@@ -246,10 +260,7 @@ impl Options {
 /// Parses `--advertise-addr`, whose default is the listen address.
 fn read_advertise_addr(reader: &mut Reader, grpc_addr: Option<SocketAddr>) -> Option<String> {
     match (reader.text("advertise-addr"), grpc_addr) {
-        (Some(_), _) => reader.get("advertise-addr", |text| match parse_address(text) {
-            Ok(plain) => address::to_advertise(&plain, DATANODE_PORT),
-            Err(_) => address::to_advertise(text, DATANODE_PORT),
-        }),
+        (Some(_), _) => reader.get("advertise-addr", advertise_addr),
         (None, Some(own)) if own.ip().is_unspecified() => {
             let rule = format!(
                 "must be set, because --grpc-addr {own} is a wildcard address, which clients cannot \

@@ -11,13 +11,10 @@ use metasrv_tls::incoming::Peer;
 use metasrv_tls::{CertificateUsage, ClientTls, Clients, ServerTls, TlsFiles};
 use tonic::{Request, Status};
 
-use super::flags::Reader;
+use super::flags::{Reader, TLS_FILE_SETTINGS};
 
 /// Values of `--tls-clients`: TLS with a client certificate, TLS without one, or plaintext.
 const TLS_CLIENT_MODES: [&str; 3] = ["required", "none", "off"];
-
-/// The settings that name TLS files, in the order of [`TlsFiles::from_paths`].
-pub const TLS_FILE_SETTINGS: [&str; 3] = ["tls-ca", "tls-certificate", "tls-key"];
 
 /// Checks that the caller may read and change data.
 ///

@@ -75,7 +75,7 @@ impl Error {
         matches!(self, Error::Retry(why) if why.starts_with(OVERLOADED))
     }
 
-    pub(super) fn overloaded(why: &str) -> Error {
+    pub(crate) fn overloaded(why: &str) -> Error {
         Error::Retry(format!("{OVERLOADED}{why}"))
     }
 
@@ -116,7 +116,7 @@ impl From<Error> for RegionError {
 }
 
 /// Records the outcome of a request that its region had admitted.
-pub(super) fn record_outcome(request: TrackedRequest<'_>, error: Option<&Error>) {
+pub(crate) fn record_outcome(request: TrackedRequest<'_>, error: Option<&Error>) {
     match error {
         None => request.succeeded(),
         Some(Error::Rejected(_) | Error::Fenced { .. }) => request.refused(),

@@ -6,14 +6,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use metasrv_client::{CallError, ClientError, MetaClient, Route, RouteCache, Router};
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use super::error::{RETRY, UNKNOWN, has_outcome};
-use super::kind::missing_keyspace;
-use super::metrics::Operation;
+use super::kind::{KeyspaceKind, missing_keyspace};
+use super::metrics::{Metrics, Operation};
 use super::server::Server;
 use super::{Error, Node, Shard};
 
@@ -47,9 +49,15 @@ impl PossibleWrite {
     }
 }
 
-pub(super) struct Forwarder<S: Shard> {
+/// Finds the kind of keyspace to recommend if the keyspace does not exist.
+type FindKind = Box<dyn Fn() -> BoxFuture<'static, Option<KeyspaceKind>> + Send + Sync>;
+
+/// Forwards the requests of one keyspace, for the shard layer and the sidecar.
+pub(crate) struct Forwarder {
     pub client: MetaClient,
-    server: Arc<Server<S>>,
+    keyspace: String,
+    find_kind: FindKind,
+    metrics: Arc<Metrics>,
     pub limit: Duration,
     pub routes: RouteCache,
     router: OnceCell<Router>,
@@ -58,12 +66,32 @@ pub(super) struct Forwarder<S: Shard> {
     pub is_stopping: AtomicBool,
 }
 
-impl<S: Shard> Forwarder<S> {
-    pub fn new(client: MetaClient, server: Arc<Server<S>>) -> Forwarder<S> {
-        let (routes, limit) =
-            (client.route_cache(client.config().cluster_id), server.options.forward_timeout);
+impl Forwarder {
+    pub fn new(
+        client: MetaClient,
+        keyspace: &str,
+        limit: Duration,
+        metrics: Arc<Metrics>,
+        find_kind: FindKind,
+    ) -> Forwarder {
+        let (routes, keyspace) = (client.route_cache(client.config().cluster_id), keyspace.to_owned());
         let (router, requests, is_stopping) = Default::default();
-        Forwarder { client, server, limit, routes, router, requests, is_stopping }
+        Forwarder { client, keyspace, find_kind, metrics, limit, routes, router, requests, is_stopping }
+    }
+
+    pub(super) fn for_shard<S: Shard>(client: MetaClient, server: Arc<Server<S>>) -> Forwarder {
+        let (limit, metrics) = (server.options.forward_timeout, Arc::clone(&server.metrics));
+        let find_kind = move || {
+            let server = Arc::clone(&server);
+            async move { if S::KIND.is_some() { S::KIND } else { server.stored_kind().await.ok().flatten() } }
+                .boxed()
+        };
+        Forwarder::new(client, S::KEYSPACE, limit, metrics, Box::new(find_kind))
+    }
+
+    /// Counts as a request in progress until it is dropped.
+    pub fn track_request(&self) -> Arc<()> {
+        Arc::clone(&self.requests)
     }
 
     /// Creates the router as soon as the keyspace exists, because the first request may arrive while metasrv
@@ -75,16 +103,15 @@ impl<S: Shard> Forwarder<S> {
     }
 
     async fn create_router(&self) -> Result<&Router, ClientError> {
-        self.router.get_or_try_init(|| self.client.keyspace_on(S::KEYSPACE, &self.routes, self.limit)).await
+        self.router
+            .get_or_try_init(|| self.client.keyspace_on(&self.keyspace, &self.routes, self.limit))
+            .await
     }
 
     async fn router(&self) -> Result<&Router, Error> {
         let why = match timeout(self.limit, self.create_router()).await {
             Ok(Ok(router)) => return Ok(router),
-            Ok(Err(ClientError::NotFound(_))) => {
-                let kind = if S::KIND.is_some() { Ok(S::KIND) } else { self.server.stored_kind().await };
-                missing_keyspace(S::KEYSPACE, kind.ok().flatten())
-            }
+            Ok(Err(ClientError::NotFound(_))) => missing_keyspace(&self.keyspace, (self.find_kind)().await),
             Ok(Err(error)) => format!("{error}. {}", error.advice()),
             Err(_) => format!("metasrv sent no routes within {:?}; see `metactl status`", self.limit),
         };
@@ -97,12 +124,12 @@ impl<S: Shard> Forwarder<S> {
         is_idempotent: bool,
         send: impl FnMut(Route) -> F,
     ) -> Result<T, Status> {
-        let _in_progress = Arc::clone(&self.requests);
+        let _in_progress = self.track_request();
         // An idempotent request counts too: a handler that runs again may give it another request id.
         let (write, began) = (PossibleWrite::begin(), Instant::now());
         let reply = self.send_until_final(key, is_idempotent, send).await;
         let error = reply.as_ref().err().and_then(Error::from_marked);
-        self.server.metrics.observe(Operation::Forward, began, error.as_ref());
+        self.metrics.observe(Operation::Forward, began, error.as_ref());
         if matches!(error, Some(Error::Retry(_))) {
             write.had_no_effect();
         }
@@ -163,8 +190,8 @@ impl<S: Shard> Forwarder<S> {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
+    /// Waits for the requests in progress, for at most [`DRAIN_TIMEOUT`].
     pub async fn drain(&self) {
-        sleep(self.server.options.linger).await;
         let is_idle = || Arc::strong_count(&self.requests) == 1;
         let drained = async {
             // Require idleness before and after a sleep, so that the server has time to write its last
@@ -242,7 +269,7 @@ impl<S: Shard> Node<S> {
     /// # Errors
     /// The handler's error.
     pub async fn handle<T>(&self, handler: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-        let _in_progress = Arc::clone(&self.forwarder.requests);
+        let _in_progress = self.forwarder.track_request();
         // The handler may run within another one.
         let write = PossibleWrite::begin();
         let tracked = async { (handler.await, POSSIBLE_WRITES.with(Cell::get) > 0) };

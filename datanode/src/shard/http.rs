@@ -14,35 +14,31 @@
 //! ```
 
 mod client;
-mod headers;
+pub(crate) mod headers;
 mod listener;
+pub(crate) mod relay;
 mod stream;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use axum::body::{Body, Bytes, to_bytes};
+use axum::body::{Body, Bytes};
 use axum::extract::{FromRequest as _, FromRequestParts, RawPathParams, Request, State};
-use axum::http::header::{CONNECTION, CONTENT_TYPE, RETRY_AFTER};
+use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, StatusCode, Uri};
+use axum::http::{StatusCode, Uri};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use futures_util::FutureExt as _;
-use futures_util::future::{BoxFuture, OptionFuture};
-use hyper::upgrade::OnUpgrade;
+use futures_util::future::OptionFuture;
 use tokio::time::timeout;
 use tonic::Status;
 
-use self::client::PeerClient;
 pub use self::listener::{Listener, serve};
-use super::error::{OUTCOME, RETRY, UNKNOWN, has_outcome, status_with_outcome};
+use self::relay::{Relay, check_outcome, from_status, marked_response, take_upgrade};
 use super::{Error, Node, Shard};
 use crate::Route;
-
-/// Maximum size of an error message that is read from another node.
-const MAX_MESSAGE_BYTES: usize = 64 << 10;
 
 /// The query parameter that allows a follower to serve a request.
 const MAX_AGE_PARAMETER: &str = "max_age_ms";
@@ -119,24 +115,27 @@ pub fn forward<S: Shard, AppState: Clone + Send + Sync + 'static>(
     node: &Node<S>,
     key_parameter: &'static str,
 ) -> axum::Router<AppState> {
-    let client = PeerClient::new(node.forwarder.client.config().tls.as_ref());
-    let proxy = Arc::new(Proxy { node: node.clone(), client, key_parameter });
+    let proxy =
+        Arc::new(Proxy { node: node.clone(), relay: Relay::new(Arc::clone(&node.forwarder)), key_parameter });
     routes.route_layer(from_fn(move |request: Request, next: Next| {
         let proxy = Arc::clone(&proxy);
-        async move {
-            let mut response = proxy.serve(request, next).await;
-            let is_stopping = proxy.node.forwarder.is_stopping.load(Ordering::Relaxed);
-            if is_stopping && response.status() != StatusCode::SWITCHING_PROTOCOLS {
-                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-            }
-            response
-        }
+        async move { proxy.relay.close_if_stopping(proxy.serve(request, next).await) }
     }))
+}
+
+/// Reads a request's body within `limit`, up to the `DefaultBodyLimit` of an outer layer, or 2 MiB.
+pub(crate) async fn read_body(request: Request, limit: Duration) -> Result<Bytes, Box<Response>> {
+    match timeout(limit, Bytes::from_request(request, &())).await {
+        Ok(body) => body.map_err(|rejection| Box::new(rejection.into_response())),
+        Err(_) => Err(Box::new(
+            (StatusCode::REQUEST_TIMEOUT, "the request body did not arrive in time\n").into_response(),
+        )),
+    }
 }
 
 struct Proxy<S: Shard> {
     node: Node<S>,
-    client: PeerClient,
+    relay: Relay,
     key_parameter: &'static str,
 }
 
@@ -155,13 +154,9 @@ impl<S: Shard> Proxy<S> {
             return self.run_as_owner(key, request, next).await.unwrap_or_else(|status| from_status(&status));
         }
         let forwarder = &self.node.forwarder;
-        let body = match timeout(forwarder.limit, Bytes::from_request(request, &())).await {
-            Ok(Ok(body)) => body,
-            Ok(Err(rejection)) => return rejection.into_response(),
-            Err(_) => {
-                return (StatusCode::REQUEST_TIMEOUT, "the request body did not arrive in time\n")
-                    .into_response();
-            }
+        let body = match read_body(request, forwarder.limit).await {
+            Ok(body) => body,
+            Err(response) => return *response,
         };
         let has_max_age = MaxAge::from_uri(&parts.uri).is_ok_and(|max_age| max_age.age.is_some());
         if has_max_age && parts.method.is_safe() && self.node.follows(key) {
@@ -177,7 +172,7 @@ impl<S: Shard> Proxy<S> {
                 let request = Request::from_parts(parts, body);
                 match route.node_id == self.node.id() {
                     true => self.run_as_owner(key, request, next).await,
-                    false => self.send(key, &route, request).await,
+                    false => self.relay.send(key.as_bytes(), &route, request).await,
                 }
             }
         };
@@ -204,7 +199,7 @@ impl<S: Shard> Proxy<S> {
         }
         let response = self.run_locally(request, next).await?;
         let ended = || {
-            let owner_changed = self.owner_changed(key, self.node.id());
+            let owner_changed = self.relay.owner_changed(key.as_bytes(), self.node.id());
             async move {
                 tokio::select! {
                     Some(()) = state_ended => {}
@@ -221,58 +216,6 @@ impl<S: Shard> Proxy<S> {
             None => stream::end_with(response, ended),
         })
     }
-
-    async fn send(&self, key: &str, route: &Route, mut request: Request) -> Result<Response, Status> {
-        if !headers::count_hop(&mut request) {
-            return Ok(StatusCode::NO_CONTENT.into_response());
-        }
-        let upgrade = take_upgrade(&mut request);
-        headers::prepare_request(&mut request, self.node.id(), upgrade.is_some());
-        let has_tls = self.node.forwarder.routes.has_tls(route);
-        let mut response = self.client.send(&route.node_addr, has_tls, request).await?;
-        let upgrade = upgrade.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS);
-        headers::prepare_response(&mut response, self.node.id(), upgrade.is_some());
-        // The owner ends the stream too, unless it is paused or has an older version.
-        let ended = || self.owner_changed(key, route.node_id);
-        let Some(client) = upgrade else {
-            return Ok(stream::end_with(check_outcome(response).await?, ended));
-        };
-        let owner = hyper::upgrade::on(&mut response).await;
-        let owner = owner.map_err(|error| Error::Unknown(format!("the upgrade failed: {error}")))?;
-        tokio::spawn(stream::relay(client, hyper_util::rt::TokioIo::new(owner), ended()));
-        Ok(response)
-    }
-
-    fn owner_changed(&self, key: &str, owner: u64) -> BoxFuture<'static, ()> {
-        let (forwarder, key) = (Arc::clone(&self.node.forwarder), key.to_owned());
-        async move { forwarder.owner_changed(key.as_bytes(), owner).await }.boxed()
-    }
-}
-
-/// Takes the client's connection out of a request that asks for another protocol, such as WebSocket.
-fn take_upgrade(request: &mut Request) -> Option<OnUpgrade> {
-    headers::wants_upgrade(request.headers()).then(|| request.extensions_mut().remove()).flatten()
-}
-
-/// Turns a response that is marked as [`RETRY`] or [`UNKNOWN`] into an error. Every other response is final.
-async fn check_outcome(response: Response) -> Result<Response, Status> {
-    let mark = response.headers().get(OUTCOME);
-    let Some(outcome) = [RETRY, UNKNOWN].into_iter().find(|outcome| mark.is_some_and(|mark| mark == outcome))
-    else {
-        return Ok(response);
-    };
-    let message = to_bytes(response.into_body(), MAX_MESSAGE_BYTES).await.unwrap_or_default();
-    Err(status_with_outcome(Some(outcome), String::from_utf8_lossy(&message).trim_end().to_owned()))
-}
-
-fn from_status(status: &Status) -> Response {
-    marked_response(if has_outcome(status, RETRY) { RETRY } else { UNKNOWN }, status.message())
-}
-
-fn marked_response(outcome: &'static str, message: &str) -> Response {
-    let code = if outcome == RETRY { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::GATEWAY_TIMEOUT };
-    let retry_after = (outcome == RETRY).then_some([(RETRY_AFTER, "1")]);
-    (code, retry_after, [(OUTCOME, outcome)], format!("{message}\n")).into_response()
 }
 
 impl IntoResponse for Error {

@@ -4,17 +4,29 @@
 mod registry;
 
 #[cfg(feature = "metrics")]
-pub(super) use registry::Metrics;
+pub(crate) use registry::Metrics;
 
 /// A call whose duration and errors are measured.
 #[derive(Clone, Copy)]
-pub(super) enum Operation {
+pub(crate) enum Operation {
     Write,
     Read,
     /// The part of a write before it has the region's write lock.
     Queue,
     Forward,
     Load,
+    /// A sidecar's call of the hook `work`.
+    #[cfg(feature = "sidecar")]
+    Work,
+    /// A routed request that a sidecar passes to its application.
+    #[cfg(feature = "sidecar")]
+    Request,
+}
+
+impl Operation {
+    /// The operations of the shard layer.
+    pub const OF_SHARDS: [Operation; 5] =
+        [Operation::Write, Operation::Read, Operation::Queue, Operation::Forward, Operation::Load];
 }
 
 /// The reason why a state was discarded.
@@ -40,15 +52,15 @@ impl ReloadCause {
 }
 
 #[cfg(not(feature = "metrics"))]
-pub(super) struct Metrics;
+pub(crate) struct Metrics;
 
 #[cfg(not(feature = "metrics"))]
 impl Metrics {
-    pub fn new() -> Metrics {
+    pub fn new(_: &[Operation]) -> Metrics {
         Metrics
     }
 
     pub fn observe(&self, _: Operation, _: tokio::time::Instant, _: Option<&super::Error>) {}
 
-    pub fn count_reload(&self, _: ReloadCause) {}
+    pub(super) fn count_reload(&self, _: ReloadCause) {}
 }

@@ -40,7 +40,7 @@ const FAILOVER_WAIT: Duration = Duration::from_secs(20);
 const SHARED_OUTAGE_WAIT: Duration = Duration::from_secs(60);
 
 /// Longest time that a request waits here for a region that is being split, merged or moved.
-pub(super) const ADMIT_WAIT: Duration = Duration::from_secs(1);
+pub(crate) const ADMIT_WAIT: Duration = Duration::from_secs(1);
 
 /// Interval at which a request checks whether the new epoch of its region is ready.
 pub(super) const REOPEN_POLL: Duration = Duration::from_millis(1);
@@ -57,7 +57,7 @@ pub(crate) type Compare<S> = fn(&S, &S) -> Option<String>;
 /// would.
 pub struct Node<S: Shard> {
     pub(super) shared: Arc<Shared<S>>,
-    pub(super) forwarder: Arc<Forwarder<S>>,
+    pub(super) forwarder: Arc<Forwarder>,
     running: Arc<Running>,
 }
 
@@ -153,7 +153,7 @@ impl<S: Shard> Node<S> {
         }
 
         let shared = Arc::new(Shared { server, keeper, compare, mismatch: OnceLock::new() });
-        let forwarder = Arc::new(Forwarder::new(client, Arc::clone(&shared.server)));
+        let forwarder = Arc::new(Forwarder::for_shard(client, Arc::clone(&shared.server)));
         let mut background = JoinSet::new();
         background.spawn(Arc::clone(&forwarder).prefetch_routes());
         background.spawn(sweep_logs(Arc::downgrade(&shared.server)));
@@ -252,6 +252,7 @@ impl<S: Shard> Node<S> {
         if let Err(error) = self.running.heartbeats.shutdown(self.shared.server.options.stop_timeout).await {
             tracing::warn!(%error, "shutting down before all regions have moved");
         }
+        sleep(self.shared.server.options.linger).await;
         self.forwarder.drain().await;
     }
 }

@@ -40,7 +40,7 @@ pub(crate) struct Server<S: Shard> {
     /// The keeper of the node's heartbeat task, which owns this server.
     pub(super) keeper: OnceLock<Weak<RegionAliveKeeper>>,
     pub(super) copies: Copies<S>,
-    pub(super) metrics: Metrics,
+    pub(super) metrics: Arc<Metrics>,
     process: u64,
     /// The last serial that any region of this process has used.
     last_serial: AtomicU64,
@@ -59,7 +59,7 @@ impl<S: Shard> Server<S> {
             installation: AtomicU64::new(0),
             keeper: OnceLock::new(),
             copies: Copies::new(),
-            metrics: Metrics::new(),
+            metrics: Arc::new(Metrics::new(&Operation::OF_SHARDS)),
             process,
             last_serial: AtomicU64::new(0),
             loads: Semaphore::new(max_loads),

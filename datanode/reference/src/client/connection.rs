@@ -8,15 +8,12 @@ use metasrv_client::{
 };
 use metasrv_core::keyspace;
 use metasrv_settings::shell::quote;
-use metasrv_settings::{address, bundle, value};
+use metasrv_settings::{address, value};
 
 use super::usage_error;
 use crate::exit::{CommandFailure, EXIT_NOT_FOUND};
-use crate::flags::{ClientFlags, METASRV_PORT, Reader};
-use crate::tls::{DatanodeTls, TLS_FILE_SETTINGS};
-
-/// Address of the metasrv replica to use if no flag or variable names one.
-const LOCAL_REPLICA: &str = "127.0.0.1:3002";
+use crate::flags::{ClientFlags, LOCAL_REPLICA, METASRV_PORT, Reader, TLS_FILE_SETTINGS};
+use crate::tls::DatanodeTls;
 
 /// Time limit of a query that only adds detail to an error message.
 const DETAIL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -50,18 +47,7 @@ impl Connection {
         let mut metactl_flags: String =
             ["metasrv"].into_iter().chain(TLS_FILE_SETTINGS).filter_map(given).collect();
         metactl_flags.extend(named.map(|path| format!(" --bundle {}", quote(&path.to_string_lossy()))));
-        // An explicit address may belong to another cluster than metactl's certificates.
-        if named.is_none() && reader.text("metasrv").is_none() {
-            reader.fall_back_to_metactl(&["metasrv"]);
-            reader.fall_back_to_metactl(&TLS_FILE_SETTINGS);
-        }
-        let found = bundle::find(named, reader.text("metasrv").as_deref(), reader.text("tls-ca").is_some());
-        if let Some(bundle) = found.map_err(|why| usage_error(&[why]))? {
-            reader.set_default("metasrv", bundle.replicas);
-            for (name, path) in TLS_FILE_SETTINGS.into_iter().zip(bundle.files) {
-                reader.set_default(name, path.display().to_string());
-            }
-        }
+        reader.fall_back_to_bundle(named);
         let replicas =
             reader.get("metasrv", |text| address::each_to_connect_to(text, METASRV_PORT, parse_address));
         let (cluster_id, secure) =

@@ -8,7 +8,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Version};
 use axum::response::Response;
 
 /// The id of the node that forwarded a request.
-const FORWARDED_BY: &str = "metasrv-forwarded";
+pub(crate) const FORWARDED_BY: &str = "metasrv-forwarded";
 
 /// Headers that describe one connection, even if `Connection` does not name them.
 const HOP_BY_HOP: [&str; 7] =
@@ -24,7 +24,7 @@ fn members(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> 
 ///
 /// [`FORWARDED_BY`] counts only together with the node's entry in `Via`, because a caller may have copied it from
 /// another request. Nodes of earlier versions send no `Via`, so their requests may take a second hop.
-pub(super) fn is_forwarded(headers: &HeaderMap) -> bool {
+pub(crate) fn is_forwarded(headers: &HeaderMap) -> bool {
     let Some(node_id) = headers.get(FORWARDED_BY).and_then(|id| id.to_str().ok()) else { return false };
     members(headers, VIA).any(|hop| hop.split_once(" metasrv-").is_some_and(|(_, id)| id == node_id))
 }
@@ -43,7 +43,7 @@ pub(super) fn count_hop(request: &mut Request) -> bool {
 }
 
 /// Turns a received request into the one for the owner.
-pub(super) fn prepare_request(request: &mut Request, node_id: u64, is_upgrade: bool) {
+pub(crate) fn prepare_request(request: &mut Request, node_id: u64, is_upgrade: bool) {
     let mut extensions = std::mem::take(request.extensions_mut());
     // A nested router has removed its prefix from the URI.
     if let Some(OriginalUri(uri)) = extensions.remove() {
@@ -69,7 +69,7 @@ pub(super) fn prepare_request(request: &mut Request, node_id: u64, is_upgrade: b
 }
 
 /// Turns the owner's response into the one for the client.
-pub(super) fn prepare_response(response: &mut Response, node_id: u64, is_upgrade: bool) {
+pub(crate) fn prepare_response(response: &mut Response, node_id: u64, is_upgrade: bool) {
     let version = std::mem::replace(response.version_mut(), Version::HTTP_11);
     pass_on(response.headers_mut(), version, node_id, is_upgrade);
 }

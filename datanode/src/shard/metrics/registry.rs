@@ -10,7 +10,7 @@ use super::{Operation, ReloadCause};
 use crate::shard::{Error, Node, Shard, Store as _};
 
 /// The label of each [`Operation`], in the order of its variants.
-const OPERATIONS: [&str; 5] = ["write", "read", "queue", "forward", "load"];
+const OPERATIONS: [&str; 7] = ["write", "read", "queue", "forward", "load", "work", "request"];
 
 const ERROR_KINDS: [&str; 6] = ["retry", "overloaded", "fenced", "rejected", "failed", "unknown"];
 
@@ -28,16 +28,17 @@ const BUCKETS: [f64; 15] =
 
 const VALID: &str = "the names and labels of the metrics are valid and distinct";
 
-pub(in crate::shard) struct Metrics {
+pub(crate) struct Metrics {
     durations: HistogramVec,
     /// The members of `durations`, which saves a lookup in each request.
-    by_operation: [Histogram; 5],
+    by_operation: [Option<Histogram>; OPERATIONS.len()],
     errors: IntCounterVec,
     reloads: IntCounterVec,
 }
 
 impl Metrics {
-    pub fn new() -> Metrics {
+    /// Creates the metrics of a process that has these operations.
+    pub fn new(operations: &[Operation]) -> Metrics {
         let durations =
             HistogramOpts::new("datanode_shard_duration_seconds", "Duration of finished operations.");
         let durations = HistogramVec::new(durations.buckets(BUCKETS.into()), &["operation"]).expect(VALID);
@@ -47,16 +48,20 @@ impl Metrics {
             Opts::new("datanode_shard_reloads_total", "States that were discarded, to be loaded again.");
         let reloads = IntCounterVec::new(reloads, &["cause"]).expect(VALID);
         // Each series starts at 0, so that a rate includes its first increment.
-        for operation in OPERATIONS {
+        let mut by_operation = [const { None }; OPERATIONS.len()];
+        for index in operations.iter().map(|operation| *operation as usize) {
+            let operation = OPERATIONS[index];
+            by_operation[index] = Some(durations.with_label_values(&[operation]));
             ERROR_KINDS.iter().for_each(|kind| errors.with_label_values(&[operation, kind]).reset());
         }
         RELOAD_CAUSES.iter().for_each(|cause| reloads.with_label_values(&[cause.name()]).reset());
-        let by_operation = OPERATIONS.map(|operation| durations.with_label_values(&[operation]));
         Metrics { durations, by_operation, errors, reloads }
     }
 
     pub fn observe(&self, operation: Operation, began: Instant, error: Option<&Error>) {
-        self.by_operation[operation as usize].observe(began.elapsed().as_secs_f64());
+        if let Some(durations) = &self.by_operation[operation as usize] {
+            durations.observe(began.elapsed().as_secs_f64());
+        }
         let kind = match error {
             None => return,
             Some(error) if error.is_overloaded() => "overloaded",
@@ -69,8 +74,24 @@ impl Metrics {
         self.errors.with_label_values(&[OPERATIONS[operation as usize], kind]).inc();
     }
 
-    pub fn count_reload(&self, cause: ReloadCause) {
+    pub(in crate::shard) fn count_reload(&self, cause: ReloadCause) {
         self.reloads.with_label_values(&[cause.name()]).inc();
+    }
+
+    /// Renders the recorded metrics, the number of regions, and further gauges given by name, help and value.
+    pub fn render(&self, regions: usize, gauges: &[(&str, &str, usize)]) -> String {
+        let registry = Registry::new();
+        let register = |metric: Box<dyn Collector>| registry.register(metric).expect(VALID);
+        register(Box::new(self.durations.clone()));
+        register(Box::new(self.errors.clone()));
+        register(Box::new(self.reloads.clone()));
+        for (name, help, value) in [("regions", "Regions that this node owns.", regions)].iter().chain(gauges)
+        {
+            let gauge = IntGauge::new(format!("datanode_shard_{name}"), *help).expect(VALID);
+            gauge.set(i64::try_from(*value).unwrap_or(i64::MAX));
+            register(Box::new(gauge));
+        }
+        TextEncoder::new().encode_to_string(&registry.gather()).unwrap_or_default()
     }
 }
 
@@ -78,33 +99,27 @@ impl<S: Shard> Node<S> {
     /// Returns this node's metrics in the text format of Prometheus. Needs the feature `metrics`. With axum, use
     /// `http::metrics`.
     pub fn metrics(&self) -> String {
-        let (server, registry) = (&self.shared.server, Registry::new());
-        let register = |metric: Box<dyn Collector>| registry.register(metric).expect(VALID);
-        let gauge = |name: &str, help: &str, value: usize| {
-            let gauge = IntGauge::new(format!("datanode_shard_{name}"), help).expect(VALID);
-            gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
-            register(Box::new(gauge));
-        };
-        register(Box::new(server.metrics.durations.clone()));
-        register(Box::new(server.metrics.errors.clone()));
-        register(Box::new(server.metrics.reloads.clone()));
+        let server = &self.shared.server;
         let regions = server.regions();
         let queued = || regions.iter().map(|region| region.queue.len());
         let reloading = regions.iter().filter(|region| !region.has_state()).count();
-        gauge("regions", "Regions that this node owns.", regions.len());
-        gauge("reloading_regions", "Owned regions that wait for a reload.", reloading);
-        gauge("queued_writes", "Running and waiting writes of all regions.", queued().sum());
-        gauge(
-            "longest_queue",
-            "Running and waiting writes of the busiest region.",
-            queued().max().unwrap_or(0),
-        );
+        let mut gauges = vec![
+            ("reloading_regions", "Owned regions that wait for a reload.", reloading),
+            ("queued_writes", "Running and waiting writes of all regions.", queued().sum()),
+            (
+                "longest_queue",
+                "Running and waiting writes of the busiest region.",
+                queued().max().unwrap_or(0),
+            ),
+        ];
         if let Some(pool) = server.store.pool_status() {
-            gauge("pool_max_connections", "Size limit of the store's pool.", pool.max_connections);
-            gauge("pool_connections", "Open connections of the pool.", pool.connections);
-            gauge("pool_idle_connections", "Open connections that are not in use.", pool.idle_connections);
-            gauge("pool_waiting", "Calls that wait for a connection.", pool.waiting);
+            gauges.extend([
+                ("pool_max_connections", "Size limit of the store's pool.", pool.max_connections),
+                ("pool_connections", "Open connections of the pool.", pool.connections),
+                ("pool_idle_connections", "Open connections that are not in use.", pool.idle_connections),
+                ("pool_waiting", "Calls that wait for a connection.", pool.waiting),
+            ]);
         }
-        TextEncoder::new().encode_to_string(&registry.gather()).unwrap_or_default()
+        server.metrics.render(regions.len(), &gauges)
     }
 }

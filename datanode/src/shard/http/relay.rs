@@ -1,0 +1,100 @@
+//! [`Relay`]: sends HTTP requests on to their key's owner, and marks the responses with an uncertain outcome.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use axum::body::to_bytes;
+use axum::extract::Request;
+use axum::http::header::{CONNECTION, RETRY_AFTER};
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::{IntoResponse as _, Response};
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use hyper::upgrade::OnUpgrade;
+use tonic::Status;
+
+use super::client::PeerClient;
+use super::{headers, stream};
+use crate::Route;
+use crate::shard::Error;
+use crate::shard::error::{OUTCOME, RETRY, UNKNOWN, has_outcome, status_with_outcome};
+use crate::shard::forward::Forwarder;
+
+/// Maximum size of an error message that is read from another node.
+const MAX_MESSAGE_BYTES: usize = 64 << 10;
+
+/// The hop from one node to another, for the shard layer and the sidecar.
+pub(crate) struct Relay {
+    pub forwarder: Arc<Forwarder>,
+    client: PeerClient,
+    pub node_id: u64,
+}
+
+impl Relay {
+    pub fn new(forwarder: Arc<Forwarder>) -> Relay {
+        let client = PeerClient::new(forwarder.client.config().tls.as_ref());
+        Relay { node_id: forwarder.client.member_id(), forwarder, client }
+    }
+
+    /// Makes a response end its connection while the node is stopping.
+    pub fn close_if_stopping(&self, mut response: Response) -> Response {
+        let is_stopping = self.forwarder.is_stopping.load(Ordering::Relaxed);
+        if is_stopping && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        response
+    }
+
+    /// Sends a request to the key's owner, which is another node.
+    pub async fn send(&self, key: &[u8], route: &Route, mut request: Request) -> Result<Response, Status> {
+        if !headers::count_hop(&mut request) {
+            return Ok(StatusCode::NO_CONTENT.into_response());
+        }
+        let upgrade = take_upgrade(&mut request);
+        headers::prepare_request(&mut request, self.node_id, upgrade.is_some());
+        let has_tls = self.forwarder.routes.has_tls(route);
+        let mut response = self.client.send(&route.node_addr, has_tls, request).await?;
+        let upgrade = upgrade.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS);
+        headers::prepare_response(&mut response, self.node_id, upgrade.is_some());
+        // The owner ends the stream too, unless it is paused or has an older version.
+        let ended = || self.owner_changed(key, route.node_id);
+        let Some(client) = upgrade else {
+            return Ok(stream::end_with(check_outcome(response).await?, ended));
+        };
+        let owner = hyper::upgrade::on(&mut response).await;
+        let owner = owner.map_err(|error| Error::Unknown(format!("the upgrade failed: {error}")))?;
+        tokio::spawn(stream::relay(client, hyper_util::rt::TokioIo::new(owner), ended()));
+        Ok(response)
+    }
+
+    pub fn owner_changed(&self, key: &[u8], owner: u64) -> BoxFuture<'static, ()> {
+        let (forwarder, key) = (Arc::clone(&self.forwarder), key.to_vec());
+        async move { forwarder.owner_changed(&key, owner).await }.boxed()
+    }
+}
+
+/// Takes the client's connection out of a request that asks for another protocol, such as WebSocket.
+pub(super) fn take_upgrade(request: &mut Request) -> Option<OnUpgrade> {
+    headers::wants_upgrade(request.headers()).then(|| request.extensions_mut().remove()).flatten()
+}
+
+/// Turns a response that is marked as [`RETRY`] or [`UNKNOWN`] into an error. Every other response is final.
+pub(super) async fn check_outcome(response: Response) -> Result<Response, Status> {
+    let mark = response.headers().get(OUTCOME);
+    let Some(outcome) = [RETRY, UNKNOWN].into_iter().find(|outcome| mark.is_some_and(|mark| mark == outcome))
+    else {
+        return Ok(response);
+    };
+    let message = to_bytes(response.into_body(), MAX_MESSAGE_BYTES).await.unwrap_or_default();
+    Err(status_with_outcome(Some(outcome), String::from_utf8_lossy(&message).trim_end().to_owned()))
+}
+
+pub(crate) fn from_status(status: &Status) -> Response {
+    marked_response(if has_outcome(status, RETRY) { RETRY } else { UNKNOWN }, status.message())
+}
+
+pub(super) fn marked_response(outcome: &'static str, message: &str) -> Response {
+    let code = if outcome == RETRY { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::GATEWAY_TIMEOUT };
+    let retry_after = (outcome == RETRY).then_some([(RETRY_AFTER, "1")]);
+    (code, retry_after, [(OUTCOME, outcome)], format!("{message}\n")).into_response()
+}

@@ -1,0 +1,137 @@
+//! The implementation of `datanode sidecar`: a datanode that runs an application as its child, and calls it over HTTP.
+//! The user's guide is `docs/build/sidecar.md`. This API is internal, and may change with any commit.
+//!
+//! Two rules make the sidecar safe:
+//!
+//! 1. The application acts only inside a call, and each call holds a [`WriteGuard`](crate::WriteGuard).
+//! 2. The two processes end together. If the end of a hook's call is unknown, its guard is never released: the sidecar
+//!    kills the application, reports the exit, and exits.
+
+mod app;
+mod child;
+mod hooks;
+mod keyspace;
+mod life;
+mod path;
+mod proxy;
+mod regions;
+mod work;
+
+use std::time::Duration;
+
+pub use life::{Exit, run};
+pub use path::RoutePattern;
+
+use crate::{MetaClient, NodeInfo};
+
+/// The settings of a sidecar.
+#[non_exhaustive]
+pub struct Config {
+    /// The client for metasrv, in the role of a datanode.
+    pub client: MetaClient,
+    /// Name of the keyspace, which is also the id of the storage.
+    pub keyspace: String,
+    /// The advertised address of the sidecar's port.
+    pub addr: String,
+    /// The version, and the attributes for placement.
+    pub info: NodeInfo,
+    /// The application's port. `None` selects a free one.
+    pub app_port: Option<u16>,
+    /// Whether to call the hook `work`.
+    pub has_work: bool,
+    /// The paths whose requests go to their key's owner.
+    pub routes: Vec<RoutePattern>,
+    /// Number of regions with which to create the keyspace if it does not exist.
+    pub initial_regions: Option<u32>,
+    /// Whether the application's storage checks epochs, or two owners are harmless.
+    pub allows_overlap: bool,
+    /// Time limit of a hook's call, and of a client's request.
+    pub call_timeout: Duration,
+    /// Time without a response after which the application is killed. Zero means never.
+    pub hang_timeout: Duration,
+    /// Time limit for the application's first response.
+    pub start_timeout: Duration,
+    /// Time limit of a graceful shutdown.
+    pub shutdown_timeout: Duration,
+    /// A rule that a test has disabled.
+    pub without: Option<Rule>,
+}
+
+impl Config {
+    /// Creates settings without work and routes, and with time limits of zero.
+    pub fn new(client: MetaClient, keyspace: String, addr: String) -> Config {
+        Config {
+            client,
+            keyspace,
+            addr,
+            info: NodeInfo::default(),
+            app_port: None,
+            has_work: false,
+            routes: Vec::new(),
+            initial_regions: None,
+            allows_overlap: false,
+            call_timeout: Duration::ZERO,
+            hang_timeout: Duration::ZERO,
+            start_timeout: Duration::ZERO,
+            shutdown_timeout: Duration::ZERO,
+            without: None,
+        }
+    }
+
+    /// Returns whether the code that implements `rule` should run.
+    pub fn has(&self, rule: Rule) -> bool {
+        self.without != Some(rule)
+    }
+}
+
+/// A rule behind one of the sidecar's guarantees. Tests disable each, and expect the guarantee to fail.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Rule {
+    /// A region is handed over only after its work call has ended.
+    HandOverWaitsForWork,
+    /// The application is killed if a work call is about to outlast its lease.
+    LateWorkKills,
+    /// The application's exit is reported to metasrv.
+    ExitIsCertified,
+    /// An application that stops responding is killed.
+    HungAppIsKilled,
+    /// The kernel kills the application when the sidecar exits.
+    AppEndsWithSidecar,
+    /// Each work call needs a valid lease.
+    WorkNeedsLease,
+    /// No work call starts shortly before the lease expires.
+    WorkNeedsMargin,
+    /// Each epoch begins with a call of `open`.
+    EachEpochOpens,
+    /// In a shutdown, the regions leave before the application gets the signal.
+    RegionsLeaveFirst,
+    /// A request whose response is lost is never repeated.
+    LostResponseIsFinal,
+    /// No client's request reaches a hook.
+    HooksAreHidden,
+    /// A client's `metasrv-` headers are removed.
+    HeadersAreRemoved,
+}
+
+impl Rule {
+    const ALL: [Rule; 12] = [
+        Rule::HandOverWaitsForWork,
+        Rule::LateWorkKills,
+        Rule::ExitIsCertified,
+        Rule::HungAppIsKilled,
+        Rule::AppEndsWithSidecar,
+        Rule::WorkNeedsLease,
+        Rule::WorkNeedsMargin,
+        Rule::EachEpochOpens,
+        Rule::RegionsLeaveFirst,
+        Rule::LostResponseIsFinal,
+        Rule::HooksAreHidden,
+        Rule::HeadersAreRemoved,
+    ];
+
+    /// Returns the rule whose variant has this name.
+    pub fn named(name: &str) -> Option<Rule> {
+        Rule::ALL.into_iter().find(|rule| format!("{rule:?}") == name)
+    }
+}

@@ -1,0 +1,340 @@
+//! [`run`]: starts the application, joins the cluster, and ends both together.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::{Command, ExitStatus};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
+use axum::routing::get;
+use futures_util::FutureExt as _;
+use futures_util::future::join_all;
+use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
+use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::app::App;
+use super::child::Child;
+use super::proxy::{Port, Proxy};
+use super::regions::{Host, Server};
+use super::{Config, Rule, keyspace};
+use crate::shard::KeyspaceKind;
+use crate::shard::forward::Forwarder;
+use crate::shard::http::relay::Relay;
+use crate::shard::http::{Listener, serve};
+use crate::supervisor::{FINAL_CERTIFY_TIMEOUT, StopSignals, exit_certificate};
+use crate::{Epoch, HeartbeatTask, HeartbeatTaskOptions, Incarnation, TaskEnd, new_incarnation};
+
+/// Exit code after a failure that has no code of the application.
+const EXIT_FAILURE: u8 = 1;
+
+/// Exit code after a newer process has taken the node id, as for `datanode run`.
+const EXIT_SUPERSEDED: u8 = 3;
+
+/// Time for which a stopping sidecar keeps its port open, so that the others learn the new routes.
+const LINGER: Duration = Duration::from_millis(250);
+
+/// The part of a shutdown that is kept for the application, up to half of the time limit.
+const APP_STOP_TIME: Duration = Duration::from_secs(2);
+
+const JOIN_POLL: Duration = Duration::from_millis(10);
+
+/// Maximum number of running calls that the final error names.
+const MAX_NAMED_CALLS: usize = 4;
+
+/// The end of a sidecar.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Exit {
+    /// The exit code for the process.
+    pub code: u8,
+    /// The cause, unless the sidecar was asked to stop.
+    pub why: Option<String>,
+}
+
+impl From<String> for Exit {
+    fn from(why: String) -> Exit {
+        Exit { code: EXIT_FAILURE, why: Some(why) }
+    }
+}
+
+/// Runs a sidecar until its application exits, or until SIGTERM or SIGINT. `status` is the port for `/ready` and
+/// `/metrics`.
+///
+/// `command` must call [`end_with_parent`](crate::end_with_parent) before it runs the application. Use a single-threaded
+/// runtime, in a process without other children.
+pub async fn run(config: Config, command: Command, port: Listener, status: Option<TcpListener>) -> Exit {
+    let mut signals = match StopSignals::install() {
+        Ok(signals) => signals,
+        Err(error) => return format!("cannot install a signal handler: {error}").into(),
+    };
+    let sidecar = match Sidecar::start(config, command, port, status).await {
+        Ok(sidecar) => sidecar,
+        Err(why) => return why.into(),
+    };
+    let child = &sidecar.host.child;
+    let exit = tokio::select! {
+        biased;
+        status = child.exited() => sidecar.describe_crash(status),
+        _ = signals.recv() => tokio::select! {
+            exit = sidecar.shut_down() => exit,
+            _ = signals.recv() => "a second signal ended the shutdown".to_owned().into(),
+        },
+        exit = sidecar.serve() => exit,
+    };
+    sidecar.finish().await;
+    exit
+}
+
+struct Sidecar {
+    host: Arc<Host>,
+    heartbeats: HeartbeatTask,
+    incarnation: Incarnation,
+    forwarder: Arc<Forwarder>,
+    /// The server of the advertised port.
+    server: JoinHandle<std::io::Result<()>>,
+    /// Set once the application has responded, and the heartbeats have started.
+    has_started: std::cell::Cell<bool>,
+}
+
+async fn listen_on_loopback(port: u16) -> Result<(TcpListener, SocketAddr), String> {
+    let bound =
+        TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.and_then(|it| Ok((it.local_addr()?, it)));
+    bound
+        .map(|(addr, listener)| (listener, addr))
+        .map_err(|error| format!("cannot use 127.0.0.1:{port}: {error}"))
+}
+
+impl Sidecar {
+    async fn start(
+        config: Config,
+        mut command: Command,
+        port: Listener,
+        status: Option<TcpListener>,
+    ) -> Result<Sidecar, String> {
+        let (own, own_addr) = listen_on_loopback(0).await?;
+        // Binding shows that no other program would get the calls. The application binds the port again.
+        let (_, app_addr) = listen_on_loopback(config.app_port.unwrap_or(0))
+            .await
+            .map_err(|why| format!("{why}. Stop the process that uses the port, or change --app-port"))?;
+        let app = App::new(app_addr)?;
+        command.env("PORT", app_addr.port().to_string()).env("METASRV_SIDECAR", format!("http://{own_addr}"));
+        let child =
+            Child::spawn(command).map_err(|error| format!("cannot start the application: {error}"))?;
+        tracing::info!(pid = child.id(), port = app_addr.port(), "started the application");
+        // Each request needs two descriptors. The application keeps its own limit, and a failure keeps this one's.
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+
+        let host = Arc::new(Host::new(config, app, child));
+        let (config, incarnation) = (&host.config, new_incarnation());
+        let mut options = HeartbeatTaskOptions::new(
+            config.client.clone(),
+            &config.addr,
+            Arc::new(Server(Arc::clone(&host))),
+        );
+        (options.info, options.incarnation) = (config.info.clone(), Some(incarnation));
+        options.info.port_has_tls = port.has_tls();
+        options.handlers.push(Arc::clone(&host) as _);
+        let heartbeats = HeartbeatTask::try_new(options.with_keyspaces([&config.keyspace]))
+            .map_err(|it| it.to_string())?;
+        heartbeats.keeper().index_ranges();
+        host.keeper.get_or_init(|| Arc::downgrade(heartbeats.keeper()));
+
+        let find_kind = Box::new(|| std::future::ready(Some(KeyspaceKind::Hash)).boxed());
+        let metrics = Arc::clone(&host.metrics);
+        let forwarder = Arc::new(Forwarder::new(
+            config.client.clone(),
+            &config.keyspace,
+            config.call_timeout,
+            metrics,
+            find_kind,
+        ));
+        if !config.routes.is_empty() {
+            tokio::spawn(Arc::clone(&forwarder).prefetch_routes());
+        }
+        let proxy = Arc::new(Proxy::new(Arc::clone(&host), Relay::new(Arc::clone(&forwarder))));
+        tokio::spawn(serve(Listener::plain(own), proxy.router(Port::App)));
+        let server = tokio::spawn(serve(port, proxy.router(Port::Public)));
+        if let Some(status) = status {
+            tokio::spawn(serve(Listener::plain(status), status_router(&host, proxy, &forwarder)));
+        }
+        Ok(Sidecar { host, heartbeats, incarnation, forwarder, server, has_started: false.into() })
+    }
+
+    /// Joins the cluster once the application responds. Returns only after a failure of the sidecar's own.
+    async fn serve(&self) -> Exit {
+        let config = &self.host.config;
+        if let Err(why) = self.host.app.first_response(config.start_timeout).await {
+            return format!(
+                "the application did not start within {:?} (--start-timeout): {why}",
+                config.start_timeout
+            )
+            .into();
+        }
+        self.has_started.set(true);
+        self.heartbeats.start();
+        let join = async {
+            while self.heartbeats.responses() == 0 {
+                sleep(JOIN_POLL).await;
+            }
+            tracing::info!(
+                node_id = self.heartbeats.node_id(),
+                addr = config.addr,
+                "the sidecar has joined the cluster"
+            );
+            keyspace::prepare(config).await;
+        };
+        let end = tokio::select! {
+            end = self.heartbeats.ended() => end,
+            ((), end) = async { tokio::join!(join, self.kill_if_hung()) } => end,
+        };
+        match end {
+            TaskEnd::Superseded(why) => Exit {
+                code: EXIT_SUPERSEDED,
+                why: Some(format!("superseded by a newer process with the same --node-id: {why}")),
+            },
+            TaskEnd::Failed(why) => why.into(),
+            TaskEnd::Stopped => "the heartbeats have stopped".to_owned().into(),
+        }
+    }
+
+    /// Kills the application once it stops responding. Never returns.
+    async fn kill_if_hung<T>(&self) -> T {
+        let Host { config, app, child, .. } = &*self.host;
+        if !config.hang_timeout.is_zero() && config.has(Rule::HungAppIsKilled) {
+            app.hangs(config.hang_timeout).await;
+            child.kill(format!("it did not respond for {:?} (--hang-timeout)", config.hang_timeout));
+        }
+        std::future::pending().await
+    }
+
+    /// Moves the regions away, finishes the requests in progress, and then stops the application.
+    async fn shut_down(&self) -> Exit {
+        let Host { config, child, .. } = &*self.host;
+        let (began, reserve) = (Instant::now(), APP_STOP_TIME.min(config.shutdown_timeout / 2));
+        tracing::info!(
+            "shutting down: moving the regions to other sidecars; send a second signal to exit immediately"
+        );
+        self.forwarder.begin_stop();
+        if self.has_started.get() && config.has(Rule::RegionsLeaveFirst) {
+            let leave = async {
+                if let Err(error) = self.heartbeats.shutdown(config.shutdown_timeout - reserve).await {
+                    tracing::warn!(%error, "some regions will have no owner until another sidecar starts");
+                }
+                let finish = async {
+                    join_all(
+                        self.host
+                            .region_ids()
+                            .into_iter()
+                            .map(|id| self.host.close_below(id, Epoch(u64::MAX))),
+                    )
+                    .await;
+                    sleep(LINGER).await;
+                    self.server.abort();
+                    self.forwarder.drain().await;
+                };
+                let _ = timeout_at(began + config.shutdown_timeout - reserve / 2, finish).await;
+            };
+            tokio::select! {
+                biased;
+                status = child.exited() => return self.describe_crash(status),
+                () = leave => {}
+                () = self.kill_if_hung() => {}
+            }
+        }
+        child.signal(Signal::TERM);
+        if timeout_at(began + config.shutdown_timeout, child.all_exited()).await.is_err() {
+            tracing::warn!(
+                "killing the application, which has not exited after SIGTERM (--shutdown-timeout)"
+            );
+        }
+        match child.kill_all().await {
+            Some(status) if status.signal() == Some(Signal::TERM.as_raw()) => Exit { code: 0, why: None },
+            status => Exit { code: status.map_or(EXIT_FAILURE, exit_code), why: None },
+        }
+    }
+
+    fn describe_crash(&self, status: ExitStatus) -> Exit {
+        let how = match status.signal() {
+            Some(signal) => format!("died of signal {signal}"),
+            None => format!("exited with code {}", exit_code(status)),
+        };
+        let calls = self.host.running_calls();
+        let named = calls
+            .iter()
+            .take(MAX_NAMED_CALLS)
+            .map(|call| format!("{} for region {}", call.hook, call.region));
+        let why = match self.host.child.kill_reason() {
+            Some(why) => format!("the application was killed, because {why}"),
+            None if !self.has_started.get() => {
+                let addr = self.host.app.addr;
+                let why = format!(
+                    "the application {how} before it served HTTP on {addr}. It must keep running in the foreground"
+                );
+                return Exit { code: exit_code(status).max(EXIT_FAILURE), why: Some(why) };
+            }
+            None if calls.is_empty() => format!("the application {how}"),
+            None => format!("the application {how} during {}", named.collect::<Vec<_>>().join(", ")),
+        };
+        Exit { code: exit_code(status), why: Some(why) }
+    }
+
+    /// Kills what is left of the application, and reports its exit so that no failover waits for a lease.
+    async fn finish(&self) {
+        let Host { config, child, .. } = &*self.host;
+        let calls = self.host.running_calls();
+        self.heartbeats.stop();
+        self.forwarder.begin_stop();
+        let Some(status) = child.kill_all().await else {
+            return tracing::warn!(
+                "a process of the application is still running, so the regions fail over when their leases expire"
+            );
+        };
+        if self.has_started.get() && config.has(Rule::ExitIsCertified) {
+            // A kill from outside, such as by an operator, says little about a region that has worked here before.
+            let is_external = status.signal() == Some(Signal::KILL.as_raw()) && child.kill_reason().is_none();
+            let suspects =
+                calls.iter().filter(|call| call.is_first || !is_external).map(|call| call.region.0);
+            let certificate = exit_certificate(&config.client, self.incarnation, status);
+            if let Err(error) =
+                config.client.certify_crash(&certificate, suspects.collect(), FINAL_CERTIFY_TIMEOUT).await
+            {
+                tracing::warn!(%error, "could not report the exit to metasrv; any regions fail over when their leases expire");
+            }
+        }
+        // Requests in progress can still be forwarded to the next owners.
+        self.server.abort();
+        let _ = timeout(config.shutdown_timeout, self.forwarder.drain()).await;
+    }
+}
+
+/// Returns the code that a shell would report.
+fn exit_code(status: ExitStatus) -> u8 {
+    let code = status.code().or(status.signal().map(|signal| 128 + signal));
+    code.and_then(|code| u8::try_from(code).ok()).unwrap_or(EXIT_FAILURE)
+}
+
+fn status_router(host: &Arc<Host>, proxy: Arc<Proxy>, forwarder: &Arc<Forwarder>) -> axum::Router {
+    let (for_metrics, host, forwarder) = (Arc::clone(host), Arc::clone(host), Arc::clone(forwarder));
+    let ready = move || {
+        let obstacle = match host.keeper().filter(|_| !forwarder.is_stopping.load(Ordering::Relaxed)) {
+            Some(keeper) => keeper.readiness_obstacle(),
+            None => Some("it is stopping".to_owned()),
+        };
+        std::future::ready(match obstacle {
+            Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("the sidecar is not ready: {why}\n")),
+            None => (StatusCode::OK, "ready\n".to_owned()),
+        })
+    };
+    let metrics = move || {
+        let requests = ("requests", "Running and waiting requests of a sidecar.", proxy.requests());
+        let text = for_metrics.metrics.render(for_metrics.region_ids().len(), &[requests]);
+        std::future::ready(([(CONTENT_TYPE, prometheus::TEXT_FORMAT)], text))
+    };
+    axum::Router::new().route("/ready", get(ready)).route("/metrics", get(metrics))
+}

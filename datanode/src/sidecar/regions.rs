@@ -1,0 +1,355 @@
+//! [`Host`]: tells the application of its regions, and supervises each call.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use axum::body::Bytes;
+use tokio::sync::{OnceCell, OwnedRwLockReadGuard, RwLock, Semaphore, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::app::{App, CallError};
+use super::child::Child;
+use super::hooks::{self, Hook, Reply};
+use super::{Config, Rule, work};
+use crate::shard::Error;
+use crate::shard::metrics::{Metrics, Operation};
+use crate::{
+    Clock as _, Epoch, HandleControl, HandlerError, HeartbeatResponseHandler, KeyRange, OpenOptions,
+    OpenRequest, Position, RegionAliveKeeper, RegionError, RegionId, RegionRole, RegionServer, RegionStat,
+    ResponseContext, Storage, SystemClock, WriteGuard,
+};
+
+/// Maximum number of concurrent work calls.
+const MAX_WORK_CALLS: usize = 64;
+
+/// The lease for which the margins below are meant. They shrink in proportion to a shorter one.
+const USUAL_LEASE: Duration = Duration::from_secs(5);
+
+/// The part of the lease that must be left at the start of a work call.
+const START_MARGIN: Duration = Duration::from_millis(1_500);
+
+/// The part of the lease that is kept for killing the application.
+const KILL_MARGIN: Duration = Duration::from_millis(500);
+
+/// Interval at which a running call replaces its guard with a later one.
+const RENEW_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Time for reading a response that has arrived while this process was paused, before a call counts as late.
+const READ_GRACE: Duration = Duration::from_millis(50);
+
+/// Time for which an application that has closed a connection may exit by itself, and so keep its exit code.
+const EXIT_GRACE: Duration = Duration::from_millis(200);
+
+/// A region that the application has opened under one epoch.
+pub(super) struct Region {
+    pub id: RegionId,
+    pub epoch: Epoch,
+    pub range: KeyRange,
+    /// The request body of its hooks.
+    body: Bytes,
+    pub is_closed: watch::Sender<bool>,
+    /// Each call holds a read lock, so that `close` is the last call.
+    calls: Arc<RwLock<()>>,
+    /// Set once the hook `close` has returned.
+    forgotten: OnceCell<()>,
+    /// Whether a work call has returned.
+    pub has_worked: AtomicBool,
+    /// The load since the last heartbeat.
+    pub reads: AtomicU64,
+    pub writes: AtomicU64,
+}
+
+impl Region {
+    /// Begins a call. Returns `None` if the region is being closed.
+    pub fn enter(&self) -> Option<OwnedRwLockReadGuard<()>> {
+        Arc::clone(&self.calls).try_read_owned().ok().filter(|_| !*self.is_closed.borrow())
+    }
+}
+
+/// A hook's call that has not returned.
+#[derive(Clone, Copy)]
+pub(super) struct RunningCall {
+    pub region: RegionId,
+    pub hook: Hook,
+    /// Whether no work call of the region has returned on this process.
+    pub is_first: bool,
+}
+
+/// The limit that a call has exceeded.
+pub(super) enum Overrun {
+    Lease,
+    CallTimeout,
+}
+
+/// The state that all tasks of a sidecar share.
+pub(super) struct Host {
+    pub config: Config,
+    pub app: App,
+    pub child: Child,
+    pub metrics: Arc<Metrics>,
+    pub keeper: OnceLock<Weak<RegionAliveKeeper>>,
+    pub work_slots: Semaphore,
+    /// Length of the leases that metasrv grants, in milliseconds. 0 before the first.
+    lease_ms: AtomicU64,
+    regions: Mutex<BTreeMap<RegionId, Arc<Region>>>,
+    running: Mutex<BTreeMap<(RegionId, Epoch), RunningCall>>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Host {
+    pub fn new(config: Config, app: App, child: Child) -> Host {
+        let operations = [Operation::Forward, Operation::Load, Operation::Work, Operation::Request];
+        let (metrics, work_slots) = (Arc::new(Metrics::new(&operations)), Semaphore::new(MAX_WORK_CALLS));
+        let (keeper, lease_ms, regions, running) = Default::default();
+        Host { config, app, child, metrics, keeper, work_slots, lease_ms, regions, running }
+    }
+
+    pub fn keeper(&self) -> Option<Arc<RegionAliveKeeper>> {
+        self.keeper.get()?.upgrade()
+    }
+
+    pub fn region(&self, id: RegionId) -> Option<Arc<Region>> {
+        lock(&self.regions).get(&id).cloned()
+    }
+
+    pub fn region_ids(&self) -> Vec<RegionId> {
+        lock(&self.regions).keys().copied().collect()
+    }
+
+    pub fn running_calls(&self) -> Vec<RunningCall> {
+        lock(&self.running).values().copied().collect()
+    }
+
+    fn scaled(&self, margin: Duration) -> Duration {
+        match Duration::from_millis(self.lease_ms.load(Ordering::Relaxed)) {
+            lease if lease.is_zero() || lease >= USUAL_LEASE => margin,
+            lease => margin.mul_f64(lease.div_duration_f64(USUAL_LEASE)),
+        }
+    }
+
+    /// Returns whether a guard lasts long enough for a work call.
+    pub fn has_time_for_work(&self, guard: &WriteGuard) -> bool {
+        guard.until().since(SystemClock.now()) >= self.scaled(START_MARGIN)
+            || !self.config.has(Rule::WorkNeedsMargin)
+    }
+
+    /// Replaces a guard with a later one of the same epoch, if the region is still writable.
+    pub fn renew(&self, guard: &mut WriteGuard) {
+        let later = self.keeper().and_then(|keeper| keeper.write_guard(guard.region()).ok());
+        if let Some(later) = later.filter(|later| later.epoch() == guard.epoch()) {
+            *guard = later;
+        }
+    }
+
+    /// Awaits a call, and renews its guard meanwhile. Gives up `margin` before the guard expires, or after the call
+    /// timeout.
+    pub async fn supervise<T>(
+        &self,
+        call: impl Future<Output = T>,
+        mut guard: Option<&mut WriteGuard>,
+        margin: Duration,
+    ) -> Result<T, Overrun> {
+        let (mut call, began, mut was_late) = (pin!(call), Instant::now(), false);
+        loop {
+            let lease = guard
+                .as_ref()
+                .map_or(Duration::MAX, |it| it.until().since(SystemClock.now()).saturating_sub(margin));
+            let left = lease.min(self.config.call_timeout.saturating_sub(began.elapsed()));
+            if left.is_zero() && was_late {
+                return Err(if lease.is_zero() { Overrun::Lease } else { Overrun::CallTimeout });
+            }
+            was_late = left.is_zero();
+            let wait = if was_late { READ_GRACE } else { left.min(RENEW_INTERVAL) };
+            if let Ok(result) = timeout(wait, &mut call).await {
+                return Ok(result);
+            }
+            guard.iter_mut().for_each(|guard| self.renew(guard));
+        }
+    }
+
+    /// Calls a hook. Fails if the request was not sent.
+    ///
+    /// If the handler may still be running, this kills the application and never returns. The guard then stays held
+    /// until the sidecar exits.
+    pub async fn call(
+        &self,
+        hook: Hook,
+        region: &Region,
+        guard: Option<&mut WriteGuard>,
+    ) -> Result<Reply, String> {
+        let (id, key) = (region.id, (region.id, region.epoch));
+        let is_first = !region.has_worked.load(Ordering::Relaxed);
+        lock(&self.running).insert(key, RunningCall { region: id, hook, is_first });
+        let guard = guard.filter(|_| self.config.has(Rule::LateWorkKills));
+        let post = self.app.post(hook.path(), region.body.clone());
+        let ended = match self.supervise(post, guard, self.scaled(KILL_MARGIN)).await {
+            Ok(Ok(response)) => {
+                Ok(Ok(Reply { hook, status: response.status(), body: Some(response.into_body()) }))
+            }
+            Ok(Err(CallError::TooLarge(status))) => Ok(Ok(Reply { hook, status, body: None })),
+            Ok(Err(CallError::NotSent(why))) => Ok(Err(format!("cannot connect to the application: {why}"))),
+            Ok(Err(CallError::Broken(why))) => {
+                sleep(self.scaled(EXIT_GRACE)).await;
+                Err(format!(
+                    "got no complete response ({why}). A hook must respond even after an error, with status 500"
+                ))
+            }
+            Err(Overrun::Lease) => {
+                Err("was about to outlast the region's lease. Keep each work call under 1s".to_owned())
+            }
+            Err(Overrun::CallTimeout) => Err(format!(
+                "did not return within {:?}. Shorten it, or raise --call-timeout",
+                self.config.call_timeout
+            )),
+        };
+        match ended {
+            Ok(reply) => {
+                lock(&self.running).remove(&key);
+                reply
+            }
+            Err(why) => {
+                self.child.kill(format!("{hook} for region {id} {why}"));
+                std::future::pending().await
+            }
+        }
+    }
+
+    async fn open(self: Arc<Self>, request: OpenRequest, range: KeyRange) -> Result<(), RegionError> {
+        let (id, epoch, was_open) = (request.region, request.epoch, self.region(request.region).is_some());
+        self.close_below(id, epoch).await;
+        if let Some(part) = &request.take_over {
+            self.close_below(part.from, part.epoch).await;
+        }
+        if self.region(id).is_some() {
+            return Ok(());
+        }
+        let (body, is_closed) = (hooks::request(id, epoch, &range), watch::Sender::new(false));
+        let (calls, forgotten, has_worked, reads, writes) = Default::default();
+        let region = Arc::new(Region {
+            id,
+            epoch,
+            range,
+            body,
+            is_closed,
+            calls,
+            forgotten,
+            has_worked,
+            reads,
+            writes,
+        });
+        if self.config.has(Rule::EachEpochOpens) || !(was_open || request.take_over.is_some()) {
+            let began = Instant::now();
+            let opened = self.call(Hook::Open, &region, None).await.map_err(RegionError::new);
+            let opened = opened.and_then(|reply| reply.acknowledged(epoch));
+            let error = opened.as_ref().err().map(|error| match error.storage_epoch {
+                Some(newest) => Error::Fenced { newest },
+                None => Error::failed(error),
+            });
+            self.metrics.observe(Operation::Load, began, error.as_ref());
+            opened?;
+        }
+        lock(&self.regions).insert(id, Arc::clone(&region));
+        if self.config.has_work {
+            tokio::spawn(work::run(self, region));
+        }
+        Ok(())
+    }
+
+    /// Closes a region that is open under an epoch below `epoch`: waits for its calls, and calls `close` once.
+    pub async fn close_below(self: &Arc<Self>, id: RegionId, epoch: Epoch) {
+        let Some(region) = self.region(id).filter(|region| region.epoch < epoch) else { return };
+        region.is_closed.send_replace(true);
+        let host = Arc::clone(self);
+        // A task of its own finishes the call even if the caller stops waiting.
+        let closing = tokio::spawn(async move {
+            let forget = async || {
+                let _no_calls = region.calls.write().await;
+                let closed = host.call(Hook::Close, &region, None).await.map_err(RegionError::new);
+                if let Err(error) = closed.and_then(|reply| reply.acknowledged(region.epoch)) {
+                    tracing::warn!(region = %id, "{error}");
+                }
+                lock(&host.regions).remove(&id);
+            };
+            region.forgotten.get_or_init(forget).await;
+        });
+        // The task fails only if the runtime ends.
+        let _ = closing.await;
+    }
+}
+
+impl HeartbeatResponseHandler for Host {
+    fn name(&self) -> &'static str {
+        "Sidecar"
+    }
+
+    fn handle(&self, context: &mut ResponseContext<'_>) -> Result<HandleControl, HandlerError> {
+        if let Some(lease) = context.response.region_lease.as_ref().filter(|lease| lease.lease_ms > 0) {
+            self.lease_ms.store(lease.lease_ms, Ordering::Relaxed);
+        }
+        Ok(HandleControl::Continue)
+    }
+}
+
+/// Presents the application to the SDK.
+pub(super) struct Server(pub Arc<Host>);
+
+#[async_trait]
+impl RegionServer for Server {
+    async fn open(&self, _: RegionId, _: OpenOptions) -> Result<(), RegionError> {
+        Ok(())
+    }
+
+    async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
+        // An open without a range only fences a dropped or merged region, which has no rows of its own.
+        let Some(range) = request.range.clone() else { return Ok(()) };
+        let opening = tokio::spawn(Arc::clone(&self.0).open(request.clone(), range));
+        opening.await.map_err(|error| RegionError::new(error.to_string()))?
+    }
+
+    async fn end_writes(&self, region: RegionId, epoch: Epoch) -> Result<Option<Position>, RegionError> {
+        self.0.close_below(region, epoch.next()).await;
+        Ok(None)
+    }
+
+    async fn close(&self, region: RegionId) -> Result<(), RegionError> {
+        self.0.close_below(region, Epoch(u64::MAX)).await;
+        Ok(())
+    }
+
+    async fn set_role(&self, _: RegionId, _: Epoch, _: RegionRole) {}
+
+    async fn flush(&self, _: RegionId) -> Result<(), RegionError> {
+        Ok(())
+    }
+
+    fn stats(&self) -> Vec<RegionStat> {
+        let take = |units: &AtomicU64| i64::try_from(units.swap(0, Ordering::Relaxed)).unwrap_or(i64::MAX);
+        let stat = |region: &Arc<Region>| RegionStat {
+            region: region.id,
+            rcus: take(&region.reads),
+            wcus: take(&region.writes),
+            approximate_bytes: 0,
+            engine: "sidecar".to_owned(),
+        };
+        lock(&self.0.regions).values().map(stat).collect()
+    }
+
+    fn storage(&self) -> Option<Storage> {
+        Some(Storage { id: self.0.config.keyspace.clone(), fences: self.0.config.allows_overlap })
+    }
+
+    fn takes_ranges(&self) -> bool {
+        true
+    }
+
+    fn writes_until_refused(&self) -> bool {
+        self.0.config.allows_overlap
+    }
+}

@@ -1,0 +1,40 @@
+# Three workers in a namespace of their own, as datanodes of the metasrv in the namespace `metasrv`.
+# See docs/build/sidecar.md.
+apiVersion: v1
+kind: Namespace
+metadata:
+  name: feeds
+  labels: {pod-security.kubernetes.io/enforce: restricted}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: feeds, namespace: feeds}
+spec:
+  replicas: 3
+  # A stopping pod needs another one to hand its regions to.
+  strategy: {rollingUpdate: {maxUnavailable: 0}}
+  selector:
+    matchLabels: {app.kubernetes.io/name: feeds}
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: feeds
+        # For the NetworkPolicy of metasrv: it admits these pods, and lets the leader probe their ports.
+        metasrv/client: "true"
+        metasrv/datanode: "true"
+    spec:
+      automountServiceAccountToken: false
+      securityContext: {runAsNonRoot: true, runAsUser: 65532, seccompProfile: {type: RuntimeDefault}}
+      containers:
+        - name: feeds
+          image: feeds:dev
+          env:
+            - {name: DATANODE_METASRV, value: "metasrv.metasrv.svc:3002"}
+            - {name: DATANODE_REGIONS, value: "8"}
+            - {name: DATANODE_HTTP_ADDR, value: "0.0.0.0:7002"}
+            - {name: DATANODE_SHUTDOWN_TIMEOUT, value: 25s}
+            - name: DATANODE_HOST
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+          readinessProbe: {httpGet: {path: /ready, port: 7002}, periodSeconds: 2}
+          resources: {requests: {cpu: 10m, memory: 64Mi}, limits: {memory: 256Mi}}
+          securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}

@@ -1,0 +1,36 @@
+"""A worker that polls 20 feeds, each of them on one process.
+
+datanode sidecar --keyspace feeds --regions 4 --work -- python3 worker.py
+"""
+
+import hashlib
+import json
+import os
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+FEEDS = [f"feed-{number}" for number in range(20)]
+
+
+def work(region: int, epoch: int, start: str, end: str) -> dict[str, int]:
+    """Runs one batch for the feeds whose hash lies in the region."""
+    load = 0
+    for feed in FEEDS:
+        place = hashlib.sha256(feed.encode()).hexdigest()[:16]
+        if start <= place and (not end or place < end):
+            print(f"polled {feed} in region {region} under epoch {epoch}\n", end="", flush=True)
+            load += 1
+    return {"again_ms": 1000, "load": load}
+
+
+class Handler(BaseHTTPRequestHandler):
+    def do_POST(self) -> None:
+        call = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        is_work = self.path == "/metasrv/v1/work"
+        reply = work(call["region"], call["epoch"], call["start"], call["end"]) if is_work else {}
+        self.send_response_only(200)
+        self.end_headers()
+        self.wfile.write(json.dumps(reply).encode())
+
+
+ThreadingHTTPServer.request_queue_size = 128
+ThreadingHTTPServer(("127.0.0.1", int(os.environ["PORT"])), Handler).serve_forever()
