@@ -36,8 +36,8 @@ include tools/proof.mk tools/upgrade.mk
 	deep-tools deep-tools-tests deep-tools-machines deep-tools-old-manual deep-tools-install deep-tools-features tools-tests \
 	tools-tests-programs tools-machines-programs tools-old-manual-programs tools-install-programs tools-features-programs \
 	test-manual test-install test-machines machines-pages machines-old-manual test-current-etcd test-export test-compose debug-compose test-kubernetes test-package \
-	lint lint-format lint-clippy lint-small-datanode lint-python lint-page fmt fmt-page \
-	etcd current-etcd postgres chromium nginx curl lint-tools page-tools zookeeper deploy-tools helm s3 python-example promtool mdbook
+	lint lint-format lint-clippy lint-small-datanode lint-python lint-page lint-examples fmt fmt-page \
+	etcd current-etcd postgres chromium nginx curl lint-tools page-tools zookeeper deploy-tools helm s3 python-example languages promtool mdbook
 
 help:
 	@echo 'Run and build'
@@ -56,7 +56,7 @@ help:
 	@echo '  make test-manual        run the commands of the README and the tutorials, and check the links of the site'
 	@echo '  make test-install       install the last commit from a git URL, as the README says (root, apt-get)'
 	@echo '  make test-machines      follow the how-to pages in containers, and upgrade a cluster of 0d3ef40 (root, Docker)'
-	@echo '  make test-compose       run deploy/compose and examples/accounts in containers (Docker); ARGS="--tool docker-compose"'
+	@echo '  make test-compose       run deploy/compose and the examples in containers (Docker); ARGS="--tool docker-compose"'
 	@echo '  make test-kubernetes    run the overlays and the chart on real clusters (root, Docker); ARGS=dev runs one case'
 	@echo '  make test-package       run the package, the archive and the static programs in containers'
 	@echo '  make test-upgrade       run this build beside each released commit, and a rolling upgrade; BASE=COMMIT picks one'
@@ -65,6 +65,7 @@ help:
 	@echo 'Lint and generate'
 	@echo '  make lint               run rustfmt, clippy, ruff and mypy; make lint-python checks Python only'
 	@echo '  make lint-page          lint the page of the web console; make fmt-page formats it'
+	@echo '  make lint-examples      lint the examples in Go and JavaScript'
 	@echo '  make fmt                format Rust and Python'
 	@echo '  make reference          regenerate the reference pages in docs/reference'
 	@echo '  make dashboard-picture  redraw docs/dashboard.png from a live cluster'
@@ -74,7 +75,7 @@ help:
 	@echo '  make scale              create, list and drain 100,000 regions on 100 datanodes'
 	@echo '  make chaos              inject real faults and measure the pauses; ROUNDS=5 sets the rounds of each fault'
 	@echo '                          FAULT=leader-kill selects one fault. These prefixes select a group:'
-	@echo '                          leader-, etcd-, region-, keyspace-, fleet-, follower-, disaster-, contain-, mixed (tests/README.md)'
+	@echo '                          leader-, etcd-, region-, keyspace-, fleet-, follower-, disaster-, contain-, sidecar-, mixed (tests/README.md)'
 	@echo '  make sharding           simulate sharding by load in virtual time; ARGS="--seeds 3" runs fewer seeds'
 	@echo 'Verify the protocol'
 	@echo '  make model              model-check the protocol, then remove each rule; ARGS=--steps prints the traces'
@@ -116,11 +117,11 @@ quick-tests: etcd
 # What `make test-all` adds to `make test`. Tests in real time leave a third of the processors idle. Clippy and the targets in AHEAD
 # therefore compile beside them, at the lowest priority. That only fills caches: a later stage repeats each, and reports its result.
 test-rest:
-	@$(PARTS) build-rest rest-tests lint-format lint-python lint-page lint-clippy
+	@$(PARTS) build-rest rest-tests lint-format lint-python lint-page lint-examples lint-clippy
 
 # Downloads leave the processors idle, so they run beside the build.
 build-rest: etcd
-	@$(STAGE) 'install tools' $(MAKE) current-etcd postgres python-example deploy-tools promtool chromium nginx curl s3 & \
+	@$(STAGE) 'install tools' $(MAKE) current-etcd postgres python-example languages deploy-tools promtool chromium nginx curl s3 & \
 		$(STAGE) build $(CARGO) build $(EVERYTHING); built=$$?; wait $$! && exit $$built
 
 rest-tests:
@@ -170,7 +171,7 @@ tools-old-manual-programs:
 tools-install-programs:
 	python3 tests/manual/install.py --build-only
 
-tools-tests: etcd postgres chromium s3
+tools-tests: etcd postgres chromium nginx s3
 	@$(STAGE) build $(CARGO) build $(EVERYTHING)
 	@$(STAGE) tests env $(TESTS) tools --workspace
 
@@ -252,10 +253,16 @@ lint-page: page-tools
 	$(PAGE_FMT) --check
 	$(DENO) lint $(PAGE)
 
+lint-examples: page-tools languages
+	$(DENO) fmt --check --line-width 140 examples/sidecar/worker.mjs
+	$(DENO) lint examples/sidecar/worker.mjs
+	test -z "$$($(TARGET)/languages/bin/gofmt -d examples/sidecar | tee /dev/stderr)"
+	GOCACHE=$(TARGET)/languages/cache $(TARGET)/languages/bin/go vet examples/sidecar/worker.go
+
 fmt-page: page-tools
 	$(PAGE_FMT)
 
-bench: etcd postgres zookeeper chromium s3
+bench: etcd postgres zookeeper chromium nginx s3
 	$(RELEASE) --bin bench --bin echo --bin routes-in-memory
 	METASRV_BIN_DIR=$(TARGET)/release $(TARGET)/release/bench $(ARGS)
 
@@ -263,10 +270,10 @@ scale: etcd
 	$(RELEASE) --bin scale
 	METASRV_BIN_DIR=$(TARGET)/release $(TARGET)/release/scale $(ARGS)
 
-# Network namespaces need root. The fleet faults and the disasters use all storages, and the follower faults PostgreSQL. Without FAULT, all faults run.
+# Network namespaces need root. The fleet faults and the disasters use all storages, and the follower and sidecar faults PostgreSQL. Without FAULT, all faults run.
 FLEET_FAULTS := $(filter fleet-% disaster-%,$(or $(FAULT),fleet-))
 chaos: etcd $(if $(FLEET_FAULTS)$(findstring s3,$(ARGS)),s3) \
-		$(if $(FLEET_FAULTS)$(filter follower-%,$(FAULT))$(findstring postgres,$(ARGS)),postgres)
+		$(if $(FLEET_FAULTS)$(filter follower-% sidecar-%,$(FAULT))$(findstring postgres,$(ARGS)),postgres)
 	$(RELEASE) --bin chaos --bin kv-shard
 	METASRV_BIN_DIR=$(TARGET)/release $(TARGET)/release/chaos \
 		$(if $(FAULT),--fault $(FAULT)) $(if $(ROUNDS),--rounds $(ROUNDS)) $(ARGS)
@@ -282,6 +289,7 @@ test-compose: s3 postgres curl
 		$(if $(filter debug,$(PROFILE)),$(CARGO) programs,$(RELEASE)) --bin accounts --bin compose; \
 		METASRV_BIN_DIR=$(TARGET)/$(PROFILE) $(TARGET)/$(PROFILE)/compose $(ARGS); \
 		tools/test-accounts-compose.sh $(TARGET)/$(PROFILE); \
+		tools/test-sidecar-compose.sh; \
 	else $(SKIP) $@ 'it needs a Docker engine, and docker compose or docker-compose'; fi
 
 debug-compose:
@@ -372,6 +380,10 @@ s3:
 # Without micromamba or conda, `cargo install --locked mdbook mdbook-mermaid` provides the two programs.
 mdbook:
 	@{ command -v mdbook && command -v mdbook-mermaid; } >/dev/null || sh tools/install-conda.sh $(TARGET)/mdbook mdbook=0.5.2 mdbook-mermaid=0.17.0
+
+# Go and Node, for examples/sidecar.
+languages:
+	@sh tools/install-conda.sh $(TARGET)/languages go-nocgo=1.26.3 nodejs=22 || [ -z "$$CI" ]
 
 # gRPC for examples/python.
 python-example:

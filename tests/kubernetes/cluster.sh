@@ -107,6 +107,7 @@ END
     tag metasrv "$library/$(named dev metasrv)" "$(named production metasrv)"
     tag metasrv-etcd "$(named dev etcd)"
     tag metasrv-embed "$library/embed:dev"
+    tag feeds "$library/feeds:dev"
     start kubelet --kubeconfig "$KUBECONFIG" --config kubelet.yaml --node-ip "$(each machine "$1")"
     start kube-proxy --kubeconfig "$KUBECONFIG" --oom-score-adj 0 --conntrack-max-per-core 0 \
         --conntrack-tcp-timeout-established 0 --conntrack-tcp-timeout-close-wait 0

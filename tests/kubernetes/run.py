@@ -14,6 +14,7 @@ import urllib.request
 from pathlib import Path
 
 from bucket import bucket
+from feeds import feeds
 from kubectl import CLIENT, METACTL, Writer, create, eventually, field, job, manual, metactl, pod, power_off, settle, sh, wait_until_even
 
 RUN = Path(sys.argv[1]).resolve() / "kubernetes/run"
@@ -186,6 +187,7 @@ CASES = {
     "tls": (tls, {"FAMILIES": "6"}),
     "production": (production, {"NODES": "3", "FAMILIES": "4 6"}),
     "embed": (embed, {}),
+    "sidecar": (feeds, {}),
     "bucket": (lambda: bucket(RUN), {"NODES": "3"}),
 }
 
@@ -210,7 +212,7 @@ def main(target: str, *names: str) -> None:
     file = Path(target, "figures/kubernetes.json")
     file.parent.mkdir(exist_ok=True)
     file.write_text(json.dumps({f"kubernetes_{figure}": value for figure, value in figures.items()}, indent=2) + "\n")
-    sys.exit(figures["lost_puts"] > 0)
+    sys.exit(figures.get("lost_puts", 0) > 0)
 
 
 if __name__ == "__main__":

@@ -34,6 +34,7 @@ pub mod proxy;
 pub mod replica;
 pub mod secured;
 pub mod shard;
+pub mod sidecar;
 pub mod skip;
 pub mod small_disk;
 pub mod space;

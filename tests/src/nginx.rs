@@ -15,11 +15,17 @@ const NOBODY: u32 = 65_534;
 pub struct Nginx {
     /// The port on which nginx listens.
     pub port: u16,
-    _process: Process,
+    /// The only process of nginx.
+    pub process: Process,
     _directory: TempDir,
 }
 
 impl Nginx {
+    /// Returns the command that runs nginx.
+    pub fn program() -> &'static str {
+        if Path::new("/usr/sbin/nginx").exists() { "/usr/sbin/nginx" } else { "nginx" }
+    }
+
     /// Starts nginx with `upstreams` in its `http` block and `locations` in its only server, and waits until it responds.
     pub async fn start(upstreams: &str, locations: &str) -> Nginx {
         // `nobody` may be unable to enter TMPDIR.
@@ -46,10 +52,11 @@ impl Nginx {
                 "--clear-groups".to_owned(),
             ]);
         }
-        let program = if Path::new("/usr/sbin/nginx").exists() { "/usr/sbin/nginx" } else { "nginx" };
-        arguments.extend([program, "-p", &prefix.to_string_lossy(), "-c", "nginx.conf"].map(str::to_owned));
+        arguments.extend(
+            [Nginx::program(), "-p", &prefix.to_string_lossy(), "-c", "nginx.conf"].map(str::to_owned),
+        );
         let process = Process::start("nginx", "setpriv".as_ref(), arguments, prefix);
-        let nginx = Nginx { port, _process: process, _directory: directory };
+        let nginx = Nginx { port, process, _directory: directory };
         nginx.client().send("GET", "/", String::new()).await;
         nginx
     }

@@ -269,7 +269,9 @@ fn pods_advertise_their_addresses_and_know_the_service() {
 /// Goal: the example's manifest is one that a cluster takes.
 #[test]
 fn the_manifest_of_the_example_is_valid() {
-    let objects = parse(&read("examples/embed/kubernetes.yaml")).unwrap();
+    let objects = ["embed", "sidecar"]
+        .map(|it| parse(&read(&format!("examples/{it}/kubernetes.yaml"))).unwrap())
+        .concat();
     VERSIONS.iter().for_each(|version| validate(&objects, version).unwrap());
 }
 

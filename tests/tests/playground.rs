@@ -2,6 +2,7 @@
 //! left behind, however it ends.
 
 mod commands;
+mod sidecars;
 mod tour;
 
 use std::path::{Path, PathBuf};

@@ -80,6 +80,7 @@ mod routes;
 mod settings;
 mod shard;
 mod sharding;
+mod sidecar;
 mod snapshot;
 mod soak;
 mod stale_reports;

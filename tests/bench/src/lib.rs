@@ -23,6 +23,7 @@ pub mod rate;
 pub mod router;
 pub mod scale;
 pub mod shard;
+pub mod sidecar;
 pub mod silence;
 pub mod simulated;
 pub mod steady;

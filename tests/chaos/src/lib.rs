@@ -5,8 +5,8 @@
 //! - faults, which are made of the outages in [`world::outage`],
 //! - the [`check`] of the recorded requests.
 //!
-//! The modules [`mixed`], [`leader`], [`region`], [`keyspace`], [`fleet`], [`follower`], [`disaster`] and [`contain`] are
-//! the runs. [`status`] judges `metactl status` during each of them.
+//! The modules [`mixed`], [`leader`], [`region`], [`keyspace`], [`fleet`], [`follower`], [`disaster`], [`contain`] and
+//! [`sidecar`] are the runs. [`status`] judges `metactl status` during each of them.
 //! tests/README.md describes them.
 
 pub mod check;
@@ -20,6 +20,7 @@ pub mod mixed;
 pub mod order;
 pub mod region;
 pub mod report;
+pub mod sidecar;
 pub mod status;
 pub mod storage;
 pub mod workload;

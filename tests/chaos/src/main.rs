@@ -11,7 +11,7 @@ use metasrv_chaos::order::{Kind, Options, Order};
 use metasrv_chaos::status::long_fault::{self, LongFault};
 use metasrv_chaos::storage::StorageKind;
 use metasrv_chaos::world::network;
-use metasrv_chaos::{contain, disaster, fleet, follower, keyspace, leader, mixed, region, status};
+use metasrv_chaos::{contain, disaster, fleet, follower, keyspace, leader, mixed, region, sidecar, status};
 use metasrv_tests::figures::Figures;
 use metasrv_tests::machine;
 use rustix::process::{Resource, getrlimit};
@@ -86,6 +86,7 @@ impl Plan {
         plan.add(options, follower::run::run)?;
         plan.add(options, disaster::run)?;
         plan.add(options, contain::run)?;
+        plan.add(options, sidecar::run)?;
         if options.quick || plan.runs.is_empty() {
             plan.add(options, long_fault::run)?;
         } else {

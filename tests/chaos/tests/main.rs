@@ -9,6 +9,7 @@ mod chaos_fleet;
 mod chaos_followers;
 mod chaos_mixed;
 mod chaos_regions;
+mod chaos_sidecars;
 
 use std::path::Path;
 use std::time::Duration;

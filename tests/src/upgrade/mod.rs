@@ -16,6 +16,7 @@ pub mod newer;
 pub mod ranges;
 pub mod rolling;
 pub mod run;
+pub mod sidecars;
 pub mod stored;
 pub mod surface;
 pub mod user;

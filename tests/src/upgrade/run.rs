@@ -22,6 +22,8 @@ pub async fn run(old: &Programs, new: &Programs, figures: &mut Figures) {
         ranges::run(old, new).await;
         println!("region followers beside the old version");
         followers::run(old, new).await;
+        println!("a sidecar in fencing mode beside the old version");
+        super::sidecars::run(old, new).await;
     }
     accounts::run(old, new).await;
     bucket::run(old, new).await;

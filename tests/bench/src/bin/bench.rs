@@ -12,6 +12,7 @@
 //! | `console` | what 40 readers of the web console cost a leader of 1,000 nodes; how soon the page stands | `console.rs` |
 //! | `object` | regions on a real S3 server: puts, pauses, memory, stored bytes and idle requests | `object.rs` |
 //! | `shard` | writes and reads of the shard layer, against plain SQL on the same PostgreSQL server | `shard.rs` |
+//! | `sidecar` | a sidecar's CPU time for one hop beside nginx; the pause after its application is killed | `sidecar.rs` |
 //! | `streams` | a thousand nodes that list their regions, held for a while | here |
 //! | `leaders` | leaders killed and told to end, under fifty nodes | here |
 //!
@@ -49,7 +50,7 @@ struct Options {
     /// A few nodes for a few seconds: whether it works, not how well.
     #[arg(long)]
     quick: bool,
-    /// Only these parts: steady, balance, defaults, silence, lossy, storm, router, keyspace, console, object, shard, streams, leaders
+    /// Only these parts: steady, balance, defaults, silence, lossy, storm, router, keyspace, console, object, shard, sidecar, streams, leaders
     #[arg(long, value_delimiter = ',', value_name = "PART,…")]
     only: Vec<Part>,
     /// So many nodes in the parts steady, balance, defaults and storm, in the place of 10,000; console, silence and lossy take at most 1,000
@@ -73,6 +74,7 @@ enum Part {
     Console,
     Object,
     Shard,
+    Sidecar,
     Streams,
     Leaders,
 }
@@ -170,6 +172,9 @@ async fn run(options: Options) -> Result<(), String> {
     }
     if is_wanted(Part::Shard) {
         metasrv_bench::shard::run(&mut figures).await;
+    }
+    if is_wanted(Part::Sidecar) {
+        metasrv_bench::sidecar::run(size, &mut figures).await;
     }
     if is_wanted(Part::Streams) {
         hold_streams(&scale, &mut figures).await;

@@ -1,0 +1,156 @@
+"""The application of the sidecar's tests. It appends each call to calls.jsonl, and obeys knobs.json."""
+
+import itertools
+import json
+import os
+import re
+import signal
+import socket
+import struct
+import subprocess
+import sys
+import threading
+import time
+from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from urllib.parse import unquote
+
+HERE = Path(__file__).resolve().parent
+LOG = os.open(HERE / "calls.jsonl", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+SERIALS = itertools.count()
+# The keys whose counters the work calls increment, with their places.
+COUNTERS = {f"counter-{digit}": digit * 16 for digit in "159d"}
+
+
+def knobs():
+    return json.loads((HERE / "knobs.json").read_text())
+
+
+def log(serial, **fields):
+    at = time.clock_gettime(time.CLOCK_BOOTTIME)
+    os.write(LOG, json.dumps({"pid": os.getpid(), "serial": serial, "at": at, **fields}).encode() + b"\n")
+
+
+def query(name, **parameters):
+    """Runs one statement of the recipe over PostgreSQL's simple protocol. Returns its single value, or None."""
+    sql = re.search(rf"^-- {name}:.*\n([^;]*;)", (HERE / "fencing.sql").read_text(), re.MULTILINE)[1]
+    sql = re.sub(r":(\w+)", lambda match: repr(parameters[match[1]]), sql).encode() + b"\0"
+    startup = struct.pack("!I", 3 << 16) + b"user\0postgres\0\0"
+    with socket.create_connection(("127.0.0.1", knobs()["postgres"])) as server, server.makefile("rb") as replies:
+        server.sendall(struct.pack("!I", len(startup) + 4) + startup + b"Q" + struct.pack("!I", len(sql) + 4) + sql)
+        value = None
+        while True:
+            kind, length = struct.unpack("!cI", replies.read(5))
+            body = replies.read(length - 4)
+            assert kind != b"E", body
+            value = int(body[6:]) if kind == b"D" else value
+            if kind == b"C":
+                server.sendall(b"X\0\0\0\4")
+                return value
+
+
+def wait(serial, is_over):
+    """Waits, and logs meanwhile that the call still runs."""
+    while not is_over():
+        time.sleep(0.02)
+        log(serial)
+
+
+def increment(serial, key, place, epoch):
+    """Returns the counter's new value, or None if the storage has refused the epoch."""
+    value = query("claim", key=key, place=place, epoch=epoch)
+    if value is not None and knobs().get("hold_epoch") == epoch:
+        log(next(SERIALS), hook="held")
+        wait(serial, lambda: knobs().get("hold_epoch") != epoch)
+    value = value if value is None else query("write", key=key, epoch=epoch, value=value + 1)
+    if value is not None:
+        log(next(SERIALS), hook="wrote", body={"key": key, "value": value})
+    return value
+
+
+def run_hook(serial, hook, call):
+    now = knobs()
+    if now.get("crash") == [hook, call["region"]]:
+        os._exit(3)
+    if hook == "open":
+        newest = query("open", start=call["start"], end=call["end"]) if "postgres" in now else 0
+        return (409, json.dumps({"epoch": newest})) if newest > call["epoch"] else (200, "")
+    if hook == "work" and now.get("fails"):
+        return 500, "no database"
+    if hook == "work":
+        until = time.monotonic() + now.get("work_ms", 0) / 1000
+        wait(serial, lambda: time.monotonic() >= until and knobs().get("stuck_epoch") != call["epoch"])
+        for key, place in COUNTERS.items() if "postgres" in now else []:
+            is_own = call["start"] <= place < (call["end"] or "g")
+            if is_own and increment(serial, key, place, call["epoch"]) is None:
+                return 409, ""
+        return now.get("work_reply") or (200, json.dumps({"again_ms": now.get("again_ms", 20)}))
+    return 200, ""
+
+
+class Handler(BaseHTTPRequestHandler):
+    protocol_version, disable_nagle_algorithm = "HTTP/1.1", True
+
+    def serve(self):
+        body, serial = self.rfile.read(int(self.headers.get("Content-Length", 0))), next(SERIALS)
+        hook = self.path.removeprefix("/metasrv/v1/") if self.path.startswith("/metasrv/v1/") else "request"
+        if hook == "ping":
+            return self.reply(200, "")
+        log(serial, hook=hook, body=self.path if hook == "request" else json.loads(body))
+        reply = self.run_request(serial, body) if hook == "request" else run_hook(serial, hook, json.loads(body))
+        log(serial, has_ended=True)
+        if reply:
+            self.reply(*reply)
+        else:
+            self.close_connection = True
+
+    def run_request(self, serial, body):
+        own = {name.lower(): value for name, value in self.headers.items() if name.lower().startswith("metasrv")}
+        action = self.path.rsplit("/", 1)[1]
+        if action == "drop":
+            return None
+        if action == "large":
+            return 200, "x" * (3 << 20)
+        if action == "slow":
+            wait(serial, lambda: not knobs().get("stuck_requests"))
+        if action == "nest":
+            sidecar = HTTPConnection(os.environ["METASRV_SIDECAR"].removeprefix("http://"))
+            sidecar.request("GET", self.path, headers={"metasrv-depth": own.get("metasrv-depth", "0")})
+            response = sidecar.getresponse()
+            return response.status, response.read().decode()
+        if knobs().get("fails"):
+            return 500, "no database"
+        if action == "increment":
+            key = unquote(self.path.split("/")[2])
+            value = increment(serial, key, own["metasrv-place"], int(own["metasrv-epoch"]))
+            return (409, "") if value is None else (200, str(value))
+        return 200, json.dumps({"pid": os.getpid(), "path": self.path, "headers": own, "bytes": len(body)})
+
+    def reply(self, status, text):
+        self.send_response_only(status)
+        self.send_header("Content-Length", str(len(text.encode())))
+        self.end_headers()
+        self.wfile.write(text.encode())
+
+    do_GET = do_PUT = do_POST = serve
+
+
+def terminate(*_):
+    log(next(SERIALS), hook="terminate")
+    os._exit(7)
+
+
+def exit_with_the_test():
+    while (HERE / "knobs.json").exists():
+        time.sleep(0.5)
+    os._exit(0)
+
+
+signal.signal(signal.SIGTERM, terminate)
+threading.Thread(target=exit_with_the_test, daemon=True).start()
+if knobs().get("has_daemon"):
+    daemon = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(100)"], start_new_session=True)
+    log(next(SERIALS), hook="daemon", body=daemon.pid)
+ThreadingHTTPServer.request_queue_size = 128
+ThreadingHTTPServer(("127.0.0.1", int(os.environ["PORT"])), Handler).serve_forever()

@@ -1,0 +1,75 @@
+//! Runs each command of examples/sidecar/README.md against a playground.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use metasrv_tests::binaries::{binary, target_directory};
+use metasrv_tests::http::Client;
+use metasrv_tests::manifests::tools::top;
+use metasrv_tests::ports::free_port;
+use metasrv_tests::process::Process;
+use metasrv_tests::skip;
+use metasrv_tests::wait::eventually;
+
+use super::{LONG, Playground};
+
+fn polled_feeds(worker: &Process) -> BTreeSet<String> {
+    worker
+        .log()
+        .lines()
+        .filter_map(|line| Some(line.strip_prefix("polled ")?.split(' ').next()?.to_owned()))
+        .collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_example_of_the_sidecar_runs_with_one_command() {
+    let (examples, tools) = (top().join("examples/sidecar"), target_directory().join("languages"));
+    if skip::unless(tools.join("bin/go").exists().then_some(()).ok_or("run `make languages`".to_owned())) {
+        return;
+    }
+    let playground = Playground::start(&["--embedded"]);
+    playground.says(&["regions writable 12/12"]).await;
+    let (variables, addr) = (playground.place.done("env"), format!("127.0.0.1:{}", free_port()));
+    let page = std::fs::read_to_string(examples.join("README.md")).unwrap();
+    let commands: Vec<&str> = page.lines().filter(|line| line.starts_with("datanode sidecar")).collect();
+    assert_eq!(commands.len(), 4);
+    let mut previous: Option<Process> = None;
+    for command in commands {
+        let file = command.rsplit(' ').next().unwrap();
+        let source = std::fs::read_to_string(examples.join(file)).unwrap();
+        assert!(source.lines().count() <= 50 && source.contains(command), "{file}");
+        // Go compiles its standard library at the first run, which can take minutes on a busy machine.
+        let script = format!(
+            "{variables}\nexport PATH={}:{1}/bin:$PATH GOCACHE={1}/cache DATANODE_START_TIMEOUT=10m; cd {2}; exec {3}",
+            binary("datanode").parent().unwrap().display(),
+            tools.display(),
+            examples.display(),
+            command.replace("127.0.0.1:7001", &addr)
+        );
+        let sidecar = Process::start(file, Path::new("sh"), ["-c", &script], playground.place.top.path());
+        let has_joined = async || sidecar.log().contains("has joined").then_some(()).ok_or("it has not");
+        eventually(3 * LONG, "the sidecar joins", has_joined).await;
+        if let Some(previous) = previous.take() {
+            assert_eq!(previous.terminate(LONG).await.code(), Some(0));
+        }
+        if command.contains("--work") {
+            let polls_all =
+                async || Some(polled_feeds(&sidecar).len()).filter(|it| *it == 20).ok_or("it has not");
+            eventually(LONG, &format!("{file} polls every feed"), polls_all).await;
+        } else {
+            let client = Client::new(&addr);
+            let put = async || {
+                client
+                    .request("PUT", "/cache/a%2Fb", "1815")
+                    .await?
+                    .body
+                    .parse::<u32>()
+                    .map_err(|it| it.to_string())
+            };
+            assert_eq!(eventually(LONG, "the cache stores a value", put).await, 1815);
+            assert_eq!(client.request("GET", "/cache/a%2fb", "").await.unwrap().body, "1815");
+            assert_eq!(client.request("GET", "/cache/a", "").await.unwrap().status, 404);
+        }
+        previous = Some(sidecar);
+    }
+}
