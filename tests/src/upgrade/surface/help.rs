@@ -56,7 +56,9 @@ pub async fn pages(programs: &Programs, columns: usize) -> BTreeMap<String, Stri
 /// Runs a command line with `--help` appended. The program exits with 2 if it rejects an earlier word.
 pub async fn help<'a>(programs: &Programs, mut words: impl Iterator<Item = &'a str>, columns: usize) -> Run {
     let mut command = Command::new(programs.path(words.next().unwrap_or_default()));
-    command.args(words).arg("--help").env("COLUMNS", columns.to_string()).stdin(std::process::Stdio::null());
+    // The words after `--` belong to another program.
+    command.args(words.take_while(|word| *word != "--")).arg("--help");
+    command.env("COLUMNS", columns.to_string()).stdin(std::process::Stdio::null());
     run(command).await
 }
 
