@@ -9,6 +9,7 @@ URL, so it does not see uncommitted changes. It makes debug builds, which compil
 
 import argparse
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -29,11 +30,21 @@ cargo() { command cargo "$@" --debug; }
 """
 
 
+def seed_target() -> None:
+    """Reuses this tree's compiled dependencies, except the one whose build needs the README's protoc."""
+    if (TARGET / "install/debug").exists():
+        return
+    subprocess.run(["sh", ROOT / "tools/seed-target.sh", TARGET / "install"], check=True)
+    for fingerprint in TARGET.glob("install/debug/.fingerprint/etcd-client-*"):
+        shutil.rmtree(fingerprint)
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description="Tests the README's installation without a clone.")
     parser.add_argument("--build-only", action="store_true", help="only fill Cargo's cache for a later run")
     build_only = parser.parse_args().build_only
     [block] = [block for block in read_blocks("README.md") if "--git" in block.text]
+    seed_target()
     # The directory is outside the clone, whose .cargo/config.toml would supply a replacement for protoc.
     with tempfile.TemporaryDirectory(prefix="metasrv-install-") as directory:
         environment = {name: value for name, value in os.environ.items() if not name.startswith(("PROTOC", "METASRV_"))}
