@@ -363,7 +363,8 @@ impl Leader {
         }
     }
 
-    /// Removes up to one batch of datanodes that have no regions and are gone for good. A removed datanode that returns is treated as a new node.
+    /// Removes up to one batch of datanodes that have no regions and are gone for good. A removed datanode that
+    /// returns is treated as a new node.
     ///
     /// # Errors
     /// [`CommitError`] if the write fails. The nodes then stay in the table.
@@ -377,6 +378,7 @@ impl Leader {
                 && !node.recording
                 && (node.is_dead() || matches!(self.nodes.health(node, &listening, now), Health::Lost { .. }))
         };
+        departed.iter().for_each(|key| self.clear_unserved(key));
         let taken: Vec<(NodeKey, Box<Node>)> =
             departed.iter().filter_map(|key| self.nodes.remove_if(key, |_, node| is_gone(node))).collect();
         let recorded = || taken.iter().filter(|(_, node)| node.record_revision != 0);

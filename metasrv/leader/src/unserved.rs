@@ -355,6 +355,13 @@ impl Leader {
         self.metrics.found.raise(kind, subject, what, now);
     }
 
+    /// Clears the health conditions about the regions of a node that has none left.
+    pub(super) fn clear_unserved(&self, node: &NodeKey) {
+        let subject = node.to_string();
+        self.metrics.found.clear(Kind::StorageMissing, &subject);
+        self.metrics.found.clear(Kind::OpeningsFail, &subject);
+    }
+
     /// Raises or clears the health conditions for missing storages and regions that fail to open. Also prunes
     /// obsolete failure reports.
     pub fn report_unserved(&self, now: BootTime) {
@@ -364,7 +371,11 @@ impl Leader {
         for mut entry in self.nodes.iter_mut() {
             let key = *entry.key();
             entry.prune_stale_entries();
-            if !entry.seen_in_term || entry.regions.is_empty() {
+            if entry.regions.is_empty() {
+                self.clear_unserved(&key);
+                continue;
+            }
+            if !entry.seen_in_term {
                 continue;
             }
             some_named |= !entry.storage.is_empty();

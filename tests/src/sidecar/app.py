@@ -73,6 +73,8 @@ def run_hook(serial, hook, call):
     now = knobs()
     if now.get("crash") == [hook, call["region"]]:
         os._exit(3)
+    if hook == "open" and now.get("open_fails"):
+        return 500, "no database"
     if hook == "open":
         newest = query("open", start=call["start"], end=call["end"]) if "postgres" in now else 0
         return (409, json.dumps({"epoch": newest})) if newest > call["epoch"] else (200, "")

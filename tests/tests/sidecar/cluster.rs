@@ -85,6 +85,25 @@ async fn sidecars_that_are_gone_leave_the_lists() {
     site.metactl("fsck").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_sidecar_leaves_no_condition_behind() {
+    let mut site = Site::start("5s", "").await;
+    site.apps.set(json!({ "open_fails": true }));
+    let mut failed = site.apps.start(WORK).await;
+    site.cluster.replicas[0].process().wait_for_log("openings_fail").await;
+    failed.signal_app(Signal::KILL);
+    failed.process.ended(LONG).await;
+    site.apps.set(json!({}));
+    let _next = site.apps.start(WORK).await;
+    eventually(LONG, "the failed sidecar is removed", async || {
+        let nodes = site.metactl("node list -o json").await.rows();
+        if nodes.len() == 1 { Ok(()) } else { Err(format!("{nodes:?}")) }
+    })
+    .await;
+    let status = metactl::on(&site.cluster, "status -o json").await.data;
+    assert!(!status.contains("openings_fail"), "{status}");
+}
+
 async fn a_crash_quarantines_its_region(hook: &str) {
     let mut site = Site::start("5s", "").await;
     let (first, second) = site.pair("--work --regions 4", 4).await;
