@@ -26,7 +26,8 @@ async fn a_panic_in_load_is_reported_and_a_failed_reload_moves_the_region() {
     world.stores[0].link().panics_in_load = true;
     world.stores[0].link().lose_commit = Some(true);
     assert!(increment(&world.nodes[0], "a").await.is_err());
-    world.metasrv.advance(SECOND).await;
+    // The route changes at the leader's next tick, and the new owner learns of it at its next heartbeat.
+    world.metasrv.advance(SECOND + 100 * MILLISECOND).await;
     assert_eq!((world.owner(), increment(&world.nodes[1], "a").await), (2, Ok(2)));
 
     let error = world.metasrv.move_region(world.regions[0], 1).await.unwrap_err();
