@@ -31,6 +31,7 @@ use metasrv_store::schema::region::Region;
 use metasrv_store::store::Change;
 use metasrv_store::store::fenced::{CommitError, Write};
 
+use super::dedicated::DedicatedStorages;
 use super::keyspace_table::{KeyspaceRecords, KnownKeyspace};
 use super::leader::Leader;
 use super::node_state::Node;
@@ -207,19 +208,17 @@ impl Leader {
             self.follower_warning(regions.iter().map(|(node, ..)| *node), keyspace.settings.followers);
         let zones = &keyspace.settings.zones;
         let mut storages: BTreeMap<Arc<str>, BTreeSet<u64>> = BTreeMap::new();
-        let mut dedicated = BTreeSet::new();
+        let mut dedicated = DedicatedStorages::new(name);
         for entry in self.nodes.iter().filter(|entry| entry.key().cluster == cluster && !entry.is_dead()) {
             let may_get =
                 entry.supports_ranges && serves(&entry.keyspaces, name) && is_allowed(zones, &entry.zone);
             if may_get && !entry.storage.is_empty() {
                 storages.entry(Arc::clone(&entry.storage)).or_default().insert(entry.key().id.0);
-                dedicated.extend((!entry.keyspaces.is_empty()).then(|| Arc::clone(&entry.storage)));
+                dedicated.add_node(&entry.keyspaces, &entry.storage);
             }
         }
         let holders: BTreeSet<u64> = regions.iter().map(|(node, ..)| node.id.0).collect();
-        storages.retain(|id, nodes| {
-            dedicated.is_empty() || dedicated.contains(id) || !nodes.is_disjoint(&holders)
-        });
+        storages.retain(|id, nodes| dedicated.admits(id) || !nodes.is_disjoint(&holders));
         let spans = (storages.len() > 1).then(|| {
             let each = storages.iter().map(|(storage, nodes)| format!("{storage} ({})", format_named("datanode", nodes)));
             format!(
@@ -381,14 +380,13 @@ impl Leader {
     fn default_region_count(&self, cluster: ClusterId, name: &str) -> usize {
         let of_cluster = |node: &NodeKey| node.role == Role::Datanode && node.cluster == cluster;
         let counts = |node: &Node| !node.is_dead() && serves(&node.keyspaces, name);
-        let nodes = self.nodes.iter().filter(|entry| of_cluster(entry.key()) && counts(entry));
-        let nodes: Vec<_> = nodes
-            .map(|it| (Arc::clone(&it.storage), !it.keyspaces.is_empty(), it.storage_info.is_bucket))
-            .collect();
-        let dedicated: BTreeSet<_> =
-            nodes.iter().filter(|(_, is_named, _)| *is_named).map(|(id, ..)| id).collect();
-        let chosen = nodes.iter().filter(|(id, ..)| dedicated.is_empty() || dedicated.contains(id));
-        let buckets: Vec<bool> = chosen.map(|(.., is_bucket)| *is_bucket).collect();
+        let (mut dedicated, mut nodes) = (DedicatedStorages::new(name), Vec::new());
+        for entry in self.nodes.iter().filter(|entry| of_cluster(entry.key()) && counts(entry)) {
+            dedicated.add_node(&entry.keyspaces, &entry.storage);
+            nodes.push((Arc::clone(&entry.storage), entry.storage_info.is_bucket));
+        }
+        let admitted = nodes.iter().filter(|(storage, _)| dedicated.admits(storage));
+        let buckets: Vec<bool> = admitted.map(|(_, is_bucket)| *is_bucket).collect();
         let per_node = regions_per_node(!buckets.is_empty() && !buckets.contains(&false));
         buckets.len().max(1).saturating_mul(per_node).min(metasrv_core::keyspace::MAX_INITIAL_REGIONS)
     }

@@ -5,6 +5,7 @@
 
 mod balance_history;
 mod control_metrics;
+mod dedicated;
 mod duplicate_node;
 mod external_changes;
 mod fencing;

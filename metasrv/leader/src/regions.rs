@@ -12,7 +12,7 @@
 //! If no datanode can take a region, the error lists each candidate with the most serious rule that excludes
 //! it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +33,7 @@ use metasrv_store::schema::region::{Region, RouteAttributes, SharedAttributes};
 use metasrv_store::store::fenced::{CommitError, Write};
 use metasrv_store::store::{Change, MAX_CHANGES, Record};
 
+use super::dedicated::DedicatedStorages;
 use super::leader::Leader;
 use super::loop_channel::{ControlError, LeaderRequest};
 use super::node_state::Node;
@@ -360,13 +361,9 @@ impl Leader {
                 (candidate.incoming, candidate.outgoing) = (known.incoming, known.outgoing);
             }
         }
-        // A region never leaves its storage, so it must start on one whose datanodes name its keyspace.
-        let named =
-            candidates.iter().filter(|it| !it.keyspaces.is_empty() && serves(&it.keyspaces, wanted.group));
-        let dedicated: BTreeSet<String> = named.map(|it| it.storage.clone()).collect();
-        if !dedicated.is_empty() && !dedicated.contains("") {
-            candidates.retain(|it| it.storage.is_empty() || dedicated.contains(&it.storage));
-        }
+        let mut dedicated = DedicatedStorages::new(wanted.group);
+        candidates.iter().for_each(|it| dedicated.add_node(&it.keyspaces, &it.storage));
+        candidates.retain(|it| dedicated.admits(&it.storage));
         admit_last_resorts(&mut candidates);
         let mut chosen = Vec::new();
         if wanted.followers > 0 {
