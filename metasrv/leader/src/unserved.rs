@@ -368,11 +368,15 @@ impl Leader {
         let found = &self.metrics.found;
         self.review_quarantine(now);
         let (mut unnamed, mut some_named) = (Vec::new(), false);
+        let has_conditions =
+            found.current(now).iter().any(|it| matches!(it.kind, Kind::StorageMissing | Kind::OpeningsFail));
         for mut entry in self.nodes.iter_mut() {
             let key = *entry.key();
             entry.prune_stale_entries();
             if entry.regions.is_empty() {
-                self.clear_unserved(&key);
+                if has_conditions {
+                    self.clear_unserved(&key);
+                }
                 continue;
             }
             if !entry.seen_in_term {
