@@ -7,11 +7,8 @@
 set -euo pipefail
 
 top=$(cd "$(dirname "$0")/.." && pwd)
-work=$(mktemp -d)
-tool=(docker compose)
-"${tool[@]}" version >/dev/null 2>&1 || tool=(docker-compose)
-compose() { timeout 120 "${tool[@]}" -p "accounts-test-$$" -f "$top/examples/accounts/compose.yaml" "$@"; }
-trap '[ $? = 0 ] || compose logs --tail 20; compose kill; compose down --volumes; rm -rf "$work"' EXIT
+example=accounts
+. "$top/tools/example-compose.sh"
 
 export METASRV_IMAGE=metasrv:offline ETCD_IMAGE=metasrv-etcd:offline ACCOUNTS_IMAGE=accounts:offline POSTGRES_IMAGE=accounts-postgres:offline
 # The engine chooses free ports.
@@ -45,7 +42,6 @@ END
 build "$POSTGRES_IMAGE" postgres "ENV PATH=$bin:/bin PGDATA=/var/lib/postgresql/data/main\nUSER 65532\nENTRYPOINT [\"/bin/sh\", \"/start\"]"
 
 compose up -d --no-build
-metactl() { compose exec -T metasrv metactl "$@"; }
 for _ in $(seq 60); do
     [ "$(metactl node list -o jsonl | wc -l)" = 3 ] && break
     sleep 0.5

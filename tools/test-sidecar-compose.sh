@@ -7,11 +7,8 @@ top=$(cd "$(dirname "$0")/.." && pwd)
 sh "$top/tools/build-feeds-image.sh"
 export METASRV_IMAGE=metasrv:offline FEEDS_IMAGE=feeds:offline
 
-tool=(docker compose)
-"${tool[@]}" version >/dev/null 2>&1 || tool=(docker-compose)
-compose() { timeout 120 "${tool[@]}" -p "feeds-test-$$" -f "$top/examples/sidecar/compose.yaml" "$@"; }
-trap '[ $? = 0 ] || compose logs --tail 20; compose kill; compose down --volumes' EXIT
-metactl() { compose exec -T metasrv metactl "$@"; }
+example=sidecar
+. "$top/tools/example-compose.sh"
 
 # Waits until a function prints the given number of distinct lines.
 wait_for() {

@@ -83,9 +83,9 @@ pub fn late_work(work: &[Call]) -> Vec<&Call> {
 pub struct Sidecar {
     /// The sidecar's process. The application writes to its log too.
     pub process: Process,
-    /// The address of its port.
+    /// The address of the sidecar's port.
     pub addr: String,
-    /// Its node id. 0 until it has joined.
+    /// The sidecar's node id, or 0 until it has joined the cluster.
     pub id: u64,
     /// Id of the application's process. 0 until the sidecar has joined.
     pub app: u64,

@@ -85,7 +85,7 @@ impl LaunchOptions {
 
 /// The validated settings of `datanode sidecar`.
 pub struct Settings {
-    /// Its `addr` is empty unless `--advertise-addr` is set.
+    /// The sidecar's configuration. `Config::addr` is empty unless `--advertise-addr` is set.
     config: Config,
     command: Vec<OsString>,
     addr: SocketAddr,

@@ -16,6 +16,7 @@ use rustix::process::Signal;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
+use crate::rate::median;
 use crate::{Goal, Size, count, judge};
 
 const CONNECTIONS: usize = 16;
@@ -34,11 +35,6 @@ const BODY: &str = "hello!";
 pub async fn run(size: Size, figures: &mut Figures) {
     hop(size, figures).await;
     app_kill(size, figures).await;
-}
-
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
 }
 
 /// Sends requests on one connection for `length`, and returns their number.
@@ -114,8 +110,7 @@ async fn hop(size: Size, figures: &mut Figures) {
         to_app.push(cpu_per_request(&owner.process, &owner.addr, size.round).await);
         to_owner.push(cpu_per_request(&forwarder.process, &forwarder.addr, size.round).await);
     }
-    let ratio =
-        |times: &[f64]| median(times.iter().zip(&control).map(|(own, control)| own / control).collect());
+    let ratio = |times: &[f64]| median(times.iter().zip(&control).map(|(own, control)| own / control));
     let worse = ratio(&to_app).max(ratio(&to_owner));
     figures.add("sidecar_nginx_hop_cpu_us", median(control), "us");
     figures.add("sidecar_app_hop_cpu_us", median(to_app), "us");
