@@ -169,7 +169,8 @@ impl Diagnosis<'_> {
             let moves = self.targets.check(cx, (key, node), regions, Source::Absent) && !is_held && can_store;
             let waited_for = if is_lost || node.is_dead() { silence } else { leader.timing().region_lease };
             let left = waited_for.saturating_sub(silence).max(leased_for);
-            (FaultKind::Absent { absence: Absence::of_node(node), moves }, moves.then_some(left))
+            let sidecar_of = node.is_automatic(key).then(|| node.storage.clone());
+            (FaultKind::Absent { absence: Absence::of_node(node), moves, sidecar_of }, moves.then_some(left))
         };
         let fault = Fault::new(kind, key, describe_node(key, node));
         Fault { regions: node.regions.len(), lasted: Some(silence), left, ..fault }

@@ -1,5 +1,6 @@
 //! Describes the faults of datanodes, and merges equal faults of several datanodes into one cause.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_base::clock::{wall_clock_after, wall_clock_before};
@@ -53,6 +54,8 @@ pub enum FaultKind {
     Absent {
         absence: Absence,
         moves: bool,
+        /// The keyspace of a sidecar with an automatic id, which cannot be started again.
+        sidecar_of: Option<Arc<str>>,
     },
     /// A new process of the datanode waits for the old one's leases to expire.
     Restarted,
@@ -191,7 +194,7 @@ impl Fault {
                     self.inflect("is", "are")
                 )
             }
-            FaultKind::Absent { absence, moves } => {
+            FaultKind::Absent { absence, moves, .. } => {
                 let when = match self.left.filter(|left| !left.is_zero()) {
                     Some(_) => format!("in {left} unless {}", self.inflect("it returns", "they return")),
                     None => "now".to_owned(),
@@ -257,7 +260,13 @@ impl Fault {
                 format!("Start {names} again. If it will not return soon, let its regions fail over."),
                 format!("metactl node restarting {} --cancel", node_arguments(&NodeKey::datanode(self.cluster, *id))),
             ),
-            (FaultKind::Restarting { .. } | FaultKind::Absent { absence: Absence::ShutDown, moves: false }, _) => {
+            (FaultKind::Absent { moves: false, sidecar_of: Some(keyspace), absence }, _) => {
+                let is_gone = matches!(absence, Absence::ShutDown | Absence::Exited);
+                let network = if is_gone { String::new() } else { format!(", or restore the network to {names}") };
+                manual(format!("Start a sidecar of keyspace {keyspace}{network}."))
+            }
+            (FaultKind::Absent { sidecar_of: Some(_), .. }, _) => manual(NO_ACTION.to_owned()),
+            (FaultKind::Restarting { .. } | FaultKind::Absent { absence: Absence::ShutDown, moves: false, .. }, _) => {
                 manual(format!("Start {names} again."))
             }
             (FaultKind::Absent { moves: false, .. }, _) => {

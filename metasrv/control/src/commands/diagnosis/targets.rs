@@ -1,6 +1,7 @@
 //! Searches for datanodes that could take regions, and explains the cause `no_target` if there are none.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use metasrv_base::format::{format_count, format_list};
 use metasrv_core::health_verdict::CauseCode;
@@ -56,13 +57,15 @@ pub struct TargetSearch {
 }
 
 /// The reason why no datanode can take a class of regions.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 struct Obstacle {
     text: String,
     /// The changes of settings that would make a datanode eligible, as conditions and commands.
     fixes: Vec<(String, String)>,
-    /// The properties of a datanode that could take the regions, such as ` in zone eu-2`.
-    wanted: String,
+    /// The storage of a datanode that could take the regions, such as ` with storage a`. Empty if any will do.
+    storage: String,
+    /// The zones of such a datanode, such as ` in zone eu-2`. Empty if any will do.
+    zone: String,
     /// Whether datanodes are alive, but none with the regions' storage.
     is_storage_missing: bool,
 }
@@ -77,6 +80,8 @@ struct DeadEnd {
     regions: BTreeSet<RegionId>,
     /// Whether one of the datanodes has a copy of a storage.
     has_copy: bool,
+    /// The keyspace, if the datanodes are absent sidecars with automatic ids, which cannot be started again.
+    sidecars_of: Option<Arc<str>>,
 }
 
 impl TargetSearch {
@@ -128,8 +133,7 @@ impl TargetSearch {
     pub fn record_stranded(&mut self, cx: &Context, key: &NodeKey, node: &Node, region: RegionId) {
         if self.check(cx, (key, node), node.regions.keys().copied(), Source::Impaired) {
             let text = "no datanode that passes its storage checks can take the remaining regions".to_owned();
-            let obstacle =
-                Obstacle { text, fixes: Vec::new(), wanted: String::new(), is_storage_missing: false };
+            let obstacle = Obstacle { text, ..Obstacle::default() };
             self.record(obstacle, Source::Impaired, (key, node), region);
         }
     }
@@ -168,9 +172,11 @@ impl TargetSearch {
         region: RegionId,
     ) {
         let is_storage_missing = obstacle.is_storage_missing;
+        let sidecars_of =
+            (source == Source::Absent && node.is_automatic(key)).then(|| Arc::clone(&node.storage));
         let same = self.dead_ends.iter().position(|it| {
-            (it.source, it.cluster, &it.obstacle.fixes, it.obstacle.is_storage_missing)
-                == (source, key.cluster, &obstacle.fixes, is_storage_missing)
+            (it.source, it.cluster, &it.obstacle.fixes, it.obstacle.is_storage_missing, &it.sidecars_of)
+                == (source, key.cluster, &obstacle.fixes, is_storage_missing, &sidecars_of)
         });
         let index = same.unwrap_or(self.dead_ends.len());
         if same.is_none() && index < MAX_DEAD_ENDS {
@@ -182,6 +188,7 @@ impl TargetSearch {
                 nodes,
                 regions,
                 has_copy: false,
+                sidecars_of,
             });
         }
         let Some(dead_end) = self.dead_ends.get_mut(index) else { return };
@@ -197,10 +204,13 @@ impl TargetSearch {
 
 impl DeadEnd {
     fn into_cause(self) -> Cause {
-        let Obstacle { text, fixes, wanted, is_storage_missing } = &self.obstacle;
+        let Obstacle { text, fixes, storage, zone, is_storage_missing } = &self.obstacle;
         let nodes = name_nodes(self.cluster, &self.nodes);
         let repair = match self.source {
-            Source::Absent => format!("Start {nodes} again"),
+            Source::Absent => match &self.sidecars_of {
+                Some(keyspace) => format!("Start a sidecar of keyspace {keyspace}"),
+                None => format!("Start {nodes} again"),
+            },
             Source::LacksData => format!("Restart {nodes} with the former storage"),
             Source::FailsToOpen => format!("Fix the error on {nodes}"),
             Source::Impaired => format!("Repair {nodes}"),
@@ -215,7 +225,10 @@ impl DeadEnd {
                 commands.join(" && "),
             );
         }
-        let advice = format!("{repair}, or start another datanode{wanted}.");
+        if self.sidecars_of.is_some() {
+            return no_target(format!("{repair}{zone}."), String::new());
+        }
+        let advice = format!("{repair}, or start another datanode{storage}{zone}.");
         let ids: Vec<String> = self.regions.iter().take(MAX_LOSS_REGIONS).map(RegionId::to_string).collect();
         let accept_loss = format!("metactl region accept-loss {} --reason storage-lost", ids.join(" "));
         let regions = match self.regions.len() > ids.len() {
@@ -268,7 +281,7 @@ fn explain(candidates: &[Candidate], from: &NodeKey, needs: Needs<'_>, storage: 
     // for a moment, and then its storage does not count as missing yet.
     let is_storage_missing =
         !needs.storage.is_empty() && alive.peek().is_some() && alive.all(|it| it.storage != needs.storage);
-    Obstacle { text, fixes: fixes.unwrap_or_default(), wanted: storage + &zone, is_storage_missing }
+    Obstacle { text, fixes: fixes.unwrap_or_default(), storage, zone, is_storage_missing }
 }
 
 /// Returns the conditions and commands that would let `candidate` take the regions, or `None` if no change of
