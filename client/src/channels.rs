@@ -171,7 +171,7 @@ impl ChannelMap {
 }
 
 /// Returns the message of the innermost cause, such as "connection refused" instead of "transport error".
-fn root_cause(error: &dyn std::error::Error) -> String {
+pub fn root_cause(error: &dyn std::error::Error) -> String {
     let mut innermost = error;
     while let Some(inner) = innermost.source() {
         innermost = inner;

@@ -114,6 +114,8 @@ pub use trace::TraceSource;
 #[doc(hidden)]
 pub use back_off::{BackOffWaits, BackOffWaits as Waits};
 #[doc(hidden)]
+pub use channels::root_cause;
+#[doc(hidden)]
 pub use config::parse_address;
 #[doc(hidden)]
 pub use heartbeat::wall_clock_ms;

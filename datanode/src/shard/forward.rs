@@ -108,7 +108,7 @@ impl Forwarder {
             .await
     }
 
-    async fn router(&self) -> Result<&Router, Error> {
+    async fn await_router(&self) -> Result<&Router, Error> {
         let why = match timeout(self.limit, self.create_router()).await {
             Ok(Ok(router)) => return Ok(router),
             Ok(Err(ClientError::NotFound(_))) => missing_keyspace(&self.keyspace, (self.find_kind)().await),
@@ -142,7 +142,12 @@ impl Forwarder {
         is_idempotent: bool,
         mut send: impl FnMut(Route) -> F,
     ) -> Result<T, Status> {
-        let (router, was_unknown) = (self.router().await?, &AtomicBool::new(false));
+        let router = match self.router.get() {
+            Some(router) => router,
+            // The future is large, and would enlarge that of every request.
+            None => Box::pin(self.await_router()).await?,
+        };
+        let was_unknown = &AtomicBool::new(false);
         let attempt = |route: Route| {
             let (node_id, reply) = (route.node_id, send(route));
             async move {

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use axum::body::{Body, Bytes};
+use axum::body::{Body, Bytes, HttpBody as _};
 use axum::extract::{FromRequest as _, FromRequestParts, RawPathParams, Request, State};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
@@ -125,6 +125,9 @@ pub fn forward<S: Shard, AppState: Clone + Send + Sync + 'static>(
 
 /// Reads a request's body within `limit`, up to the `DefaultBodyLimit` of an outer layer, or 2 MiB.
 pub(crate) async fn read_body(request: Request, limit: Duration) -> Result<Bytes, Box<Response>> {
+    if request.body().is_end_stream() {
+        return Ok(Bytes::new());
+    }
     match timeout(limit, Bytes::from_request(request, &())).await {
         Ok(body) => body.map_err(|rejection| Box::new(rejection.into_response())),
         Err(_) => Err(Box::new(

@@ -14,6 +14,7 @@ use futures_util::future::{Fuse, FusedFuture as _, FutureExt as _};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use metasrv_client::root_cause;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
 
 /// Time for which an idle connection is reused. An application that closes one looks like a lost response, and common
@@ -152,8 +153,4 @@ impl App {
             }
         }
     }
-}
-
-fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
-    std::iter::successors(Some(error), |&cause| cause.source()).last().unwrap_or(error).to_string()
 }

@@ -1,6 +1,6 @@
 //! The requests and responses of the hooks `open`, `work` and `close`. `docs/reference/sidecar-hooks.json` describes them.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::time::Duration;
 
 use axum::body::Bytes;
@@ -49,11 +49,10 @@ impl fmt::Display for Hook {
 }
 
 pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut text, byte| {
-        // Writing to a string cannot fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
+    let mut text = String::with_capacity(2 * bytes.len());
+    text.extend(digits.filter_map(|digit| char::from_digit(digit.into(), 16)));
+    text
 }
 
 /// Returns the request body that all hooks of a region's epoch get.

@@ -1,11 +1,13 @@
 //! [`Proxy`]: passes each client's request to the application of its key's owner, or to the local application.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -51,13 +53,14 @@ pub(super) enum Port {
     App,
 }
 
-/// A request that has passed all checks. It counts against [`MAX_REQUESTS`] until its last clone is dropped.
-#[derive(Clone)]
+/// A request that has passed all checks. It counts against [`MAX_REQUESTS`] until it is dropped.
 struct Admitted {
-    parts: axum::http::request::Parts,
+    /// The key of a routed request.
+    key: Option<String>,
+    parts: Parts,
     body: Bytes,
     depth: u64,
-    _counted: Arc<(OwnedSemaphorePermit, Arc<()>)>,
+    _counted: (OwnedSemaphorePermit, Arc<()>),
 }
 
 impl Admitted {
@@ -75,6 +78,8 @@ pub(super) struct Proxy {
     host: Arc<Host>,
     relay: Relay,
     slots: Arc<Semaphore>,
+    /// The value of [`KEYSPACE`].
+    keyspace: Option<HeaderValue>,
 }
 
 /// Removes the headers that only a sidecar may set. Some servers treat an underscore as a hyphen.
@@ -93,7 +98,8 @@ fn refusal(status: StatusCode, why: &str) -> Response {
 
 impl Proxy {
     pub fn new(host: Arc<Host>, relay: Relay) -> Proxy {
-        Proxy { host, relay, slots: Arc::new(Semaphore::new(MAX_REQUESTS)) }
+        let keyspace = HeaderValue::from_str(&host.config.keyspace).ok();
+        Proxy { host, relay, slots: Arc::new(Semaphore::new(MAX_REQUESTS)), keyspace }
     }
 
     /// Returns the service for one port.
@@ -145,49 +151,46 @@ impl Proxy {
         let Ok(slot) = Arc::clone(&self.slots).try_acquire_owned() else {
             return Error::overloaded(&format!("{MAX_REQUESTS} requests are in progress")).into_response();
         };
-        let counted = Arc::new((slot, forwarder.track_request()));
+        let counted = (slot, forwarder.track_request());
         let (mut parts, body) = request.into_parts();
         if config.has(Rule::HeadersAreRemoved) {
             remove_reserved(&mut parts.headers);
         }
         let request = match read_body(Request::new(body), config.call_timeout).await {
-            Ok(body) => Admitted { parts, body, depth, _counted: counted },
+            Ok(body) => Arc::new(Admitted { key, parts, body, depth, _counted: counted }),
             Err(response) => return *response,
         };
-        let response = match key {
-            Some(key) if !is_forwarded => self.forward(&key, &request).await,
-            key => self.run_in_task(key, request).await,
+        let response = match &request.key {
+            Some(key) if !is_forwarded => self.forward(key, &request).await,
+            _ => self.run_in_task(&request).await,
         };
         response.unwrap_or_else(|status| from_status(&status))
     }
 
-    async fn forward(self: &Arc<Self>, key: &str, request: &Admitted) -> Result<Response, Status> {
-        let send = |route: Route| async move {
+    async fn forward(self: &Arc<Self>, key: &str, request: &Arc<Admitted>) -> Result<Response, Status> {
+        let attempt = |route: Route| async move {
             if route.node_id == self.relay.node_id {
-                return self.run_in_task(Some(key.to_owned()), request.clone()).await;
+                return self.run_in_task(request).await;
             }
             let mut outgoing = request.request();
-            let keyspace =
-                HeaderValue::from_str(&self.host.config.keyspace).ok().map(|name| (KEYSPACE, name));
+            let keyspace = self.keyspace.clone().map(|name| (KEYSPACE, name));
             outgoing.headers_mut().extend(keyspace.into_iter().chain(request.depth_header()));
             self.relay.send(key.as_bytes(), &route, outgoing).await
         };
+        // Each layer of the forwarder would copy the large future.
+        let send = |route| Box::pin(attempt(route));
         // A request whose response is lost may have crashed the application, and would crash the next one too.
         let is_repeatable = !self.host.config.has(Rule::LostResponseIsFinal);
         self.relay.forwarder.forward(key.as_bytes(), is_repeatable, send).await
     }
 
     /// Calls the local application. A handler goes on if its client disconnects, so the call has a task of its own.
-    async fn run_in_task(
-        self: &Arc<Self>,
-        key: Option<String>,
-        request: Admitted,
-    ) -> Result<Response, Status> {
-        let proxy = Arc::clone(self);
+    async fn run_in_task(self: &Arc<Self>, request: &Arc<Admitted>) -> Result<Response, Status> {
+        let (proxy, request) = (Arc::clone(self), Arc::clone(request));
         let task = tokio::spawn(async move {
-            match key {
+            match &request.key {
                 Some(key) => proxy.run_as_owner(key.as_bytes(), &request).await,
-                None => proxy.call(&request, Vec::new(), None).await,
+                None => proxy.call(&request, None, None).await,
             }
         });
         Ok(task.await.map_err(|error| Error::Unknown(error.to_string()))??)
@@ -209,9 +212,9 @@ impl Proxy {
         units.fetch_add(1, Ordering::Relaxed);
         let place = HeaderValue::try_from(hex(&region.range.place(key)))
             .map_err(|it| Error::Retry(it.to_string()))?;
-        let own = vec![(REGION, id.0.into()), (EPOCH, region.epoch.0.into()), (PLACE, place)];
+        let own = [(REGION, id.0.into()), (EPOCH, region.epoch.0.into()), (PLACE, place)];
         let (began, tracked) = (Instant::now(), keeper.track_request(id, kind));
-        let response = self.call(request, own, Some(&mut guard)).await;
+        let response = self.call(request, Some(own), Some(&mut guard)).await;
         let error = match response.as_ref().map(Response::status) {
             Ok(status) if status.is_client_error() || status == StatusCode::NOT_IMPLEMENTED => {
                 Some(Error::rejected(""))
@@ -231,16 +234,14 @@ impl Proxy {
     async fn call(
         &self,
         request: &Admitted,
-        own: Vec<(HeaderName, HeaderValue)>,
+        own: Option<[(HeaderName, HeaderValue); 3]>,
         mut guard: Option<&mut WriteGuard>,
     ) -> Result<Response> {
         let (host, mut outgoing) = (&self.host, request.request());
-        headers::prepare_request(&mut outgoing, self.relay.node_id, false);
-        outgoing.headers_mut().remove(headers::FORWARDED_BY);
-        outgoing.headers_mut().extend(own.into_iter().chain(request.depth_header()));
-        let sent = host
-            .supervise(host.app.send(outgoing, MAX_BODY_BYTES), guard.as_deref_mut(), Duration::ZERO)
-            .await;
+        headers::prepare_request(&mut outgoing, &self.relay.gateway, false);
+        outgoing.headers_mut().extend(own.into_iter().flatten().chain(request.depth_header()));
+        let call = pin!(host.app.send(outgoing, MAX_BODY_BYTES));
+        let sent = host.supervise(call, guard.as_deref_mut(), Duration::ZERO).await;
         let mut response = match sent {
             Ok(Ok(response)) => response.map(Body::from),
             Ok(Err(CallError::TooLarge(status))) => {
@@ -270,7 +271,7 @@ impl Proxy {
         }
         // An application that passes on the response of a nested request must not have its own request repeated.
         remove_reserved(response.headers_mut());
-        headers::prepare_response(&mut response, self.relay.node_id, false);
+        headers::prepare_response(&mut response, &self.relay.gateway, false);
         Ok(response)
     }
 }

@@ -1,7 +1,7 @@
 //! [`Host`]: tells the application of its regions, and supervises each call.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
@@ -152,11 +152,11 @@ impl Host {
     /// timeout.
     pub async fn supervise<T>(
         &self,
-        call: impl Future<Output = T>,
+        mut call: Pin<&mut impl Future<Output = T>>,
         mut guard: Option<&mut WriteGuard>,
         margin: Duration,
     ) -> Result<T, Overrun> {
-        let (mut call, began, mut was_late) = (pin!(call), Instant::now(), false);
+        let (began, mut was_late) = (Instant::now(), false);
         loop {
             let lease = guard
                 .as_ref()
@@ -188,7 +188,7 @@ impl Host {
         let is_first = !region.has_worked.load(Ordering::Relaxed);
         lock(&self.running).insert(key, RunningCall { region: id, hook, is_first });
         let guard = guard.filter(|_| self.config.has(Rule::LateWorkKills));
-        let post = self.app.post(hook.path(), region.body.clone());
+        let post = pin!(self.app.post(hook.path(), region.body.clone()));
         let ended = match self.supervise(post, guard, self.scaled(KILL_MARGIN)).await {
             Ok(Ok(response)) => {
                 Ok(Ok(Reply { hook, status: response.status(), body: Some(response.into_body()) }))

@@ -9,6 +9,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::Uri;
+use axum::http::uri::{PathAndQuery, Scheme};
 use axum::response::Response;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -16,6 +17,7 @@ use hyper::rt::{Read, ReadBufCursor, Write};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::{Connect, Connected, Connection, HttpConnector};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use metasrv_client::root_cause;
 use tokio::time::timeout;
 use tonic::codegen::Service;
 
@@ -62,16 +64,16 @@ impl PeerClient {
 
     /// Sends a request to `addr`. The error is [`Error::Retry`] only if the request was not sent.
     pub async fn send(&self, addr: &str, has_tls: bool, mut request: Request) -> Result<Response> {
-        let (scheme, path) = (if has_tls { "https" } else { "http" }, request.uri().path_and_query());
-        let target = format!("{scheme}://{addr}{}", path.map_or("/", |path| path.as_str()));
+        let path = std::mem::take(request.uri_mut()).into_parts().path_and_query;
+        let target =
+            Uri::builder().scheme(if has_tls { Scheme::HTTPS } else { Scheme::HTTP }).authority(addr);
         *request.uri_mut() = target
-            .parse()
+            .path_and_query(path.unwrap_or(PathAndQuery::from_static("/")))
+            .build()
             .map_err(|error| Error::Retry(format!("{addr} is not a valid HTTP address: {error}")))?;
         let sent = if has_tls { self.secure(addr)?.request(request) } else { self.plain.request(request) };
         let response = sent.await.map_err(|error| {
-            let causes =
-                std::iter::successors(Some(&error as &dyn std::error::Error), |&cause| cause.source());
-            let why = format!("the request to {addr} failed: {}", causes.last().unwrap_or(&error));
+            let why = format!("the request to {addr} failed: {}", root_cause(&error));
             if error.is_connect() { Error::Retry(why) } else { Error::Unknown(why) }
         })?;
         Ok(response.map(Body::new))

@@ -8,11 +8,27 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Version};
 use axum::response::Response;
 
 /// The id of the node that forwarded a request.
-pub(crate) const FORWARDED_BY: &str = "metasrv-forwarded";
+pub(crate) const FORWARDED_BY: HeaderName = HeaderName::from_static("metasrv-forwarded");
 
 /// Headers that describe one connection, even if `Connection` does not name them.
 const HOP_BY_HOP: [&str; 7] =
     ["connection", "expect", "keep-alive", "proxy-connection", "te", "transfer-encoding", "upgrade"];
+
+/// The header values with which a node marks the messages that it passes on.
+pub(crate) struct Gateway {
+    /// The value of [`FORWARDED_BY`].
+    pub id: HeaderValue,
+    /// The entry in `Via` for a message that was received as HTTP/1.0, HTTP/1.1 and HTTP/2.
+    via: [HeaderValue; 3],
+}
+
+impl Gateway {
+    pub fn new(node_id: u64) -> Gateway {
+        // The text is always a valid value.
+        let via = |version| format!("{version} metasrv-{node_id}").try_into().unwrap_or(node_id.into());
+        Gateway { id: node_id.into(), via: ["1.0", "1.1", "2"].map(via) }
+    }
+}
 
 /// Returns the members of a comma-separated list, which may span several lines.
 fn members(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
@@ -42,8 +58,8 @@ pub(super) fn count_hop(request: &mut Request) -> bool {
     limit > 0
 }
 
-/// Turns a received request into the one for the owner.
-pub(crate) fn prepare_request(request: &mut Request, node_id: u64, is_upgrade: bool) {
+/// Turns a received request into the one for the next hop.
+pub(crate) fn prepare_request(request: &mut Request, gateway: &Gateway, is_upgrade: bool) {
     let mut extensions = std::mem::take(request.extensions_mut());
     // A nested router has removed its prefix from the URI.
     if let Some(OriginalUri(uri)) = extensions.remove() {
@@ -52,11 +68,13 @@ pub(crate) fn prepare_request(request: &mut Request, node_id: u64, is_upgrade: b
     let version = std::mem::replace(request.version_mut(), Version::HTTP_11);
     let authority = request.uri().authority().and_then(|it| HeaderValue::from_str(it.as_str()).ok());
     let headers = request.headers_mut();
-    pass_on(headers, version, node_id, is_upgrade);
+    pass_on(headers, version, gateway, is_upgrade);
     // HTTP/2 has the host in the URI, and may split cookies into several lines.
     headers.extend(authority.map(|host| (HOST, host)));
     let cookies: Vec<&[u8]> = headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
-    if let (2.., Ok(joined)) = (cookies.len(), HeaderValue::from_bytes(&cookies.join(&b"; "[..]))) {
+    if cookies.len() > 1
+        && let Ok(joined) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
+    {
         headers.insert(COOKIE, joined);
     }
     let client = match extensions.get::<ConnectInfo<SocketAddr>>().map(|info| info.0.ip().to_canonical()) {
@@ -64,37 +82,39 @@ pub(crate) fn prepare_request(request: &mut Request, node_id: u64, is_upgrade: b
         Some(IpAddr::V6(ip)) => format!("for=\"[{ip}]\""),
         None => "for=unknown".to_owned(),
     };
-    append(headers, FORWARDED, client);
-    headers.insert(FORWARDED_BY, HeaderValue::from(node_id));
+    if let Ok(client) = HeaderValue::try_from(client) {
+        headers.append(FORWARDED, client);
+    }
 }
 
 /// Turns the owner's response into the one for the client.
-pub(crate) fn prepare_response(response: &mut Response, node_id: u64, is_upgrade: bool) {
+pub(crate) fn prepare_response(response: &mut Response, gateway: &Gateway, is_upgrade: bool) {
     let version = std::mem::replace(response.version_mut(), Version::HTTP_11);
-    pass_on(response.headers_mut(), version, node_id, is_upgrade);
+    pass_on(response.headers_mut(), version, gateway, is_upgrade);
 }
 
 /// Removes the headers of the previous connection, and adds this node to `Via`.
-fn pass_on(headers: &mut HeaderMap, received_as: Version, node_id: u64, is_upgrade: bool) {
-    let protocols: Vec<HeaderValue> = headers.get_all(UPGRADE).iter().cloned().collect();
-    let named: Vec<String> = members(headers, CONNECTION).map(str::to_owned).collect();
-    for name in named.iter().map(String::as_str).chain(HOP_BY_HOP) {
-        headers.remove(name);
+fn pass_on(headers: &mut HeaderMap, received_as: Version, gateway: &Gateway, is_upgrade: bool) {
+    // Many messages have none of these, and one scan costs less than a lookup for each.
+    if headers.keys().any(|name| HOP_BY_HOP.contains(&name.as_str())) {
+        let protocols: Vec<HeaderValue> = headers.get_all(UPGRADE).iter().cloned().collect();
+        let named = members(headers, CONNECTION).filter(|name| !HOP_BY_HOP.contains(name));
+        let mut removed: Vec<HeaderName> = named.filter_map(|name| name.parse().ok()).collect();
+        removed.extend(headers.keys().filter(|name| HOP_BY_HOP.contains(&name.as_str())).cloned());
+        removed.iter().for_each(|name| _ = headers.remove(name));
+        protocols
+            .into_iter()
+            .filter(|_| is_upgrade)
+            .for_each(|protocol| _ = headers.append(UPGRADE, protocol));
     }
     if is_upgrade {
         headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
-        protocols.into_iter().for_each(|protocol| _ = headers.append(UPGRADE, protocol));
     }
-    let version = match received_as {
-        Version::HTTP_10 => "1.0",
-        Version::HTTP_2 => "2",
-        _ => "1.1",
+    let [http_10, http_11, http_2] = &gateway.via;
+    let via = match received_as {
+        Version::HTTP_10 => http_10,
+        Version::HTTP_2 => http_2,
+        _ => http_11,
     };
-    append(headers, VIA, format!("{version} metasrv-{node_id}"));
-}
-
-fn append(headers: &mut HeaderMap, name: HeaderName, value: String) {
-    if let Ok(value) = HeaderValue::try_from(value) {
-        headers.append(name, value);
-    }
+    headers.append(VIA, via.clone());
 }

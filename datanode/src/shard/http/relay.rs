@@ -14,7 +14,8 @@ use hyper::upgrade::OnUpgrade;
 use tonic::Status;
 
 use super::client::PeerClient;
-use super::{headers, stream};
+use super::headers::{self, Gateway};
+use super::stream;
 use crate::Route;
 use crate::shard::Error;
 use crate::shard::error::{OUTCOME, RETRY, UNKNOWN, has_outcome, status_with_outcome};
@@ -28,12 +29,14 @@ pub(crate) struct Relay {
     pub forwarder: Arc<Forwarder>,
     client: PeerClient,
     pub node_id: u64,
+    pub gateway: Gateway,
 }
 
 impl Relay {
     pub fn new(forwarder: Arc<Forwarder>) -> Relay {
         let client = PeerClient::new(forwarder.client.config().tls.as_ref());
-        Relay { node_id: forwarder.client.member_id(), forwarder, client }
+        let node_id = forwarder.client.member_id();
+        Relay { forwarder, client, node_id, gateway: Gateway::new(node_id) }
     }
 
     /// Makes a response end its connection while the node is stopping.
@@ -51,11 +54,12 @@ impl Relay {
             return Ok(StatusCode::NO_CONTENT.into_response());
         }
         let upgrade = take_upgrade(&mut request);
-        headers::prepare_request(&mut request, self.node_id, upgrade.is_some());
+        headers::prepare_request(&mut request, &self.gateway, upgrade.is_some());
+        request.headers_mut().insert(headers::FORWARDED_BY, self.gateway.id.clone());
         let has_tls = self.forwarder.routes.has_tls(route);
         let mut response = self.client.send(&route.node_addr, has_tls, request).await?;
         let upgrade = upgrade.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS);
-        headers::prepare_response(&mut response, self.node_id, upgrade.is_some());
+        headers::prepare_response(&mut response, &self.gateway, upgrade.is_some());
         // The owner ends the stream too, unless it is paused or has an older version.
         let ended = || self.owner_changed(key, route.node_id);
         let Some(client) = upgrade else {
