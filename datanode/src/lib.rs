@@ -116,6 +116,7 @@ mod halves;
 mod heartbeat;
 mod instructions;
 mod lease;
+mod mutex;
 mod open_request;
 mod region_server;
 mod response_handler;

@@ -4,13 +4,14 @@
 mod recent;
 
 use std::borrow::Cow;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use metasrv_core::guard::{Rule, holds};
 use metasrv_proto::admin::{KeyRange, SampledKey};
 
 use crate::halves::Halves;
+use crate::mutex::lock;
 use recent::RecentRequests;
 
 /// Number of requests per sample: one request in each block of this size is sampled.
@@ -49,10 +50,6 @@ struct Sampler {
     /// single key, such as a scan.
     ring: Mutex<Vec<Option<Vec<u8>>>>,
     recent: RecentRequests,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Sampler {

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 use rustix::process::{
-    Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, set_child_subreaper, wait,
+    Pid, Signal, WaitId, WaitIdOptions, WaitOptions, getpid, kill_process, kill_process_group,
+    set_child_subreaper, wait, waitid,
 };
 use tokio::signal::unix::{Signal as Signals, SignalKind, signal};
 use tokio::sync::Mutex;
@@ -65,6 +66,12 @@ impl Child {
 
     pub fn kill_reason(&self) -> Option<&str> {
         self.kill_reason.get().map(String::as_str)
+    }
+
+    /// Returns whether a signal such as SIGSTOP has paused the first process.
+    pub fn is_paused(&self) -> bool {
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        matches!(waitid(WaitId::Pid(self.pid), options), Ok(Some(_)))
     }
 
     /// Reaps all children that have exited. Returns whether any is left.

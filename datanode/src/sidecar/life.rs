@@ -208,6 +208,9 @@ impl Sidecar {
         let Host { config, app, child, .. } = &*self.host;
         if !config.hang_timeout.is_zero() && config.has(Rule::HungAppIsKilled) {
             app.hangs(config.hang_timeout).await;
+            if !child.is_paused() {
+                self.host.blame_oldest_call();
+            }
             child.kill(format!("it did not respond for {:?} (--hang-timeout)", config.hang_timeout));
         }
         std::future::pending().await
@@ -296,13 +299,10 @@ impl Sidecar {
             );
         };
         if self.has_started.get() && config.has(Rule::ExitIsCertified) {
-            // A kill from outside, such as by an operator, says little about a region that has worked here before.
-            let is_external = status.signal() == Some(Signal::KILL.as_raw()) && child.kill_reason().is_none();
-            let suspects =
-                calls.iter().filter(|call| call.is_first || !is_external).map(|call| call.region.0);
             let certificate = exit_certificate(&config.client, self.incarnation, status);
+            let suspects = self.host.suspects(&calls, status);
             if let Err(error) =
-                config.client.certify_crash(&certificate, suspects.collect(), FINAL_CERTIFY_TIMEOUT).await
+                config.client.certify_crash(&certificate, suspects, FINAL_CERTIFY_TIMEOUT).await
             {
                 tracing::warn!(%error, "could not report the exit to metasrv; any regions fail over when their leases expire");
             }

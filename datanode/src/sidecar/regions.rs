@@ -1,13 +1,16 @@
 //! [`Host`]: tells the application of its regions, and supervises each call.
 
 use std::collections::BTreeMap;
+use std::os::unix::process::ExitStatusExt as _;
 use std::pin::{Pin, pin};
+use std::process::ExitStatus;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use axum::body::Bytes;
+use rustix::process::Signal;
 use tokio::sync::{OnceCell, OwnedRwLockReadGuard, RwLock, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -15,6 +18,7 @@ use super::app::{App, CallError};
 use super::child::Child;
 use super::hooks::{self, Hook, Reply};
 use super::{Config, Rule, work};
+use crate::mutex::lock;
 use crate::shard::Error;
 use crate::shard::metrics::{Metrics, Operation};
 use crate::{
@@ -75,8 +79,11 @@ impl Region {
 pub(super) struct RunningCall {
     pub region: RegionId,
     pub hook: Hook,
+    began: Instant,
     /// Whether no work call of the region has returned on this process.
-    pub is_first: bool,
+    is_first: bool,
+    /// Whether the call is a reason to kill the application.
+    is_at_fault: bool,
 }
 
 /// The limit that a call has exceeded.
@@ -97,10 +104,6 @@ pub(super) struct Host {
     lease_ms: AtomicU64,
     regions: Mutex<BTreeMap<RegionId, Arc<Region>>>,
     running: Mutex<BTreeMap<(RegionId, Epoch), RunningCall>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Host {
@@ -125,6 +128,23 @@ impl Host {
 
     pub fn running_calls(&self) -> Vec<RunningCall> {
         lock(&self.running).values().copied().collect()
+    }
+
+    /// Blames a hang on the oldest call, for which the others may only be waiting.
+    pub fn blame_oldest_call(&self) {
+        if let Some(call) = lock(&self.running).values_mut().min_by_key(|call| call.began) {
+            call.is_at_fault = true;
+        }
+    }
+
+    /// Returns the regions whose `calls` may have caused the application to end with `status`.
+    pub fn suspects(&self, calls: &[RunningCall], status: ExitStatus) -> Vec<u64> {
+        let is_suspect = |call: &&RunningCall| match self.child.kill_reason() {
+            Some(_) => call.is_at_fault,
+            // A kill from outside, such as by an operator, says little about a region that has worked here before.
+            None => call.is_first || status.signal() != Some(Signal::KILL.as_raw()),
+        };
+        calls.iter().filter(is_suspect).map(|call| call.region.0).collect()
     }
 
     fn scaled(&self, margin: Duration) -> Duration {
@@ -186,7 +206,13 @@ impl Host {
     ) -> Result<Reply, String> {
         let (id, key) = (region.id, (region.id, region.epoch));
         let is_first = !region.has_worked.load(Ordering::Relaxed);
-        lock(&self.running).insert(key, RunningCall { region: id, hook, is_first });
+        let call = RunningCall { region: id, hook, began: Instant::now(), is_first, is_at_fault: false };
+        lock(&self.running).insert(key, call);
+        let blame = || {
+            // A kill breaks the other calls too.
+            let is_at_fault = self.child.kill_reason().is_none();
+            lock(&self.running).entry(key).and_modify(|call| call.is_at_fault |= is_at_fault);
+        };
         let guard = guard.filter(|_| self.config.has(Rule::LateWorkKills));
         let post = pin!(self.app.post(hook.path(), region.body.clone()));
         let ended = match self.supervise(post, guard, self.scaled(KILL_MARGIN)).await {
@@ -196,18 +222,21 @@ impl Host {
             Ok(Err(CallError::TooLarge(status))) => Ok(Ok(Reply { hook, status, body: None })),
             Ok(Err(CallError::NotSent(why))) => Ok(Err(format!("cannot connect to the application: {why}"))),
             Ok(Err(CallError::Broken(why))) => {
+                blame();
                 sleep(self.scaled(EXIT_GRACE)).await;
                 Err(format!(
                     "got no complete response ({why}). A hook must respond even after an error, with status 500"
                 ))
             }
+            // A move or an outage of metasrv has ended the lease, so the call would not harm the next owner.
             Err(Overrun::Lease) => {
                 Err("was about to outlast the region's lease. Keep each work call under 1s".to_owned())
             }
-            Err(Overrun::CallTimeout) => Err(format!(
-                "did not return within {:?}. Shorten it, or raise --call-timeout",
-                self.config.call_timeout
-            )),
+            Err(Overrun::CallTimeout) => {
+                blame();
+                let limit = self.config.call_timeout;
+                Err(format!("did not return within {limit:?}. Shorten it, or raise --call-timeout"))
+            }
         };
         match ended {
             Ok(reply) => {

@@ -14,6 +14,9 @@
 //! | 2 or more, but loaded while another was not | None |
 //! | 2 or more, otherwise | The region is opened in a batch of its own, after the datanode's other regions |
 //!
+//! A region that a process has named as the only suspect for its death gets its strikes back if the next process does the
+//! same within [`RELAPSE_TIME`].
+//!
 //! If processes also die without the region, its strikes may be chance. The region is then *excused*: its back-off
 //! returns to the first step, at most [`MAX_EXCUSES`] times.
 
@@ -35,6 +38,9 @@ pub const PROOF_TIME: Duration = Duration::from_secs(3);
 /// The proof time of a region that is too small to exhaust the memory. Such a region can kill a process only through
 /// a defect, which shows when it opens or with its first requests.
 pub const SMALL_PROOF_TIME: Duration = Duration::from_millis(500);
+
+/// Time after [`PROOF_TIME`] for which the strikes of a sole suspect are kept. It exceeds a sidecar's default call timeout.
+const RELAPSE_TIME: Duration = Duration::from_secs(60);
 
 /// Total size of a process's regions up to which they count as small.
 const SMALL_BYTES: u64 = 4 << 20;
@@ -90,12 +96,14 @@ pub struct Exposure<K> {
     pub is_loaded: bool,
     /// Size of the region. 0 if unknown.
     pub bytes: u64,
+    /// Whether the process has named this region, and no other, as a possible cause of its death.
+    pub is_sole_suspect: bool,
 }
 
 impl<K> Exposure<K> {
     /// Creates the description of one region.
     pub fn new(key: K, is_loaded: bool, bytes: u64) -> Exposure<K> {
-        Exposure { key, is_loaded, bytes }
+        Exposure { key, is_loaded, bytes, is_sole_suspect: false }
     }
 }
 
@@ -167,6 +175,8 @@ pub struct CrashRecord {
     suspicion: (bool, u64, Option<BootTime>),
     /// Whether the first victim had loaded the region and reported a size, and no victim had more than [`SMALL_BYTES`].
     is_small: bool,
+    /// Whether the region was the sole suspect for the last death.
+    was_sole_suspect: bool,
     /// Whether the last observation missed the region. One observation can miss a region that moves.
     was_missed: bool,
     /// Whether a process has died for another reason since the region was last held.
@@ -192,6 +202,7 @@ impl CrashRecord {
             phase: Phase::Admitted { since: now, loaded_at: None },
             suspicion: (false, 0, None),
             is_small: false,
+            was_sole_suspect: false,
             was_missed: false,
             is_excused: false,
             excuses: 0,
@@ -254,11 +265,13 @@ impl CrashRecord {
 #[non_exhaustive]
 pub struct Crashes<K> {
     records: BTreeMap<K, CrashRecord>,
+    /// The sole suspects that a process has survived, with the end of their [`RELAPSE_TIME`].
+    survived: BTreeMap<K, (CrashRecord, BootTime)>,
 }
 
 impl<K> Default for Crashes<K> {
     fn default() -> Crashes<K> {
-        Crashes { records: BTreeMap::new() }
+        Crashes { records: BTreeMap::new(), survived: BTreeMap::new() }
     }
 }
 
@@ -281,7 +294,11 @@ impl<K: Copy + Ord> Crashes<K> {
         now: BootTime,
     ) -> Option<K> {
         let (node, mut suspects, mut exposed) = (victim.node, Vec::new(), BTreeSet::new());
-        for Exposure { key, is_loaded, bytes } in regions {
+        self.survived.retain(|_, (_, until)| now < *until);
+        for Exposure { key, is_loaded, bytes, is_sole_suspect } in regions {
+            if let Some((record, _)) = self.survived.remove(&key).filter(|_| is_sole_suspect) {
+                self.records.insert(key, record);
+            }
             let is_known = self.records.contains_key(&key);
             if !is_known && self.records.len() >= MAX_RECORDS * if is_loaded { 1 } else { 2 } {
                 continue;
@@ -299,6 +316,7 @@ impl<K: Copy + Ord> Crashes<K> {
             }
             *record = CrashRecord {
                 is_small,
+                was_sole_suspect: is_sole_suspect,
                 is_excused: record.is_excused,
                 excuses: record.excuses,
                 strikes: record.strikes.saturating_add(u32::from(is_known || !is_loaded)),
@@ -381,6 +399,9 @@ impl<K: Copy + Ord> Crashes<K> {
                 None => !std::mem::replace(&mut record.was_missed, true),
             };
             if !is_needed {
+                if record.was_sole_suspect && seen.is_some() {
+                    self.survived.insert(*key, (*record, now + RELAPSE_TIME));
+                }
                 self.records.remove(key);
             } else if record.delays_batch(now) {
                 busy.insert(record.node);

@@ -142,6 +142,7 @@ impl Leader {
         let is_recorded = |entry: &Node| entry.holder.current().is_some_and(|it| it.nonce == nonce);
         if let Some(mut entry) = self.nodes.get_mut(node).filter(|entry| is_recorded(entry)) {
             suspects.sort_unstable();
+            suspects.dedup();
             entry.write_health.crash_suspects = Some(suspects);
         }
     }
@@ -161,8 +162,12 @@ impl Leader {
             Some(suspects) => suspects.binary_search(id).is_err(),
             None => node.regions.granted_at(id).is_some(),
         };
-        let led: Vec<_> =
-            attempted.map(|id| Exposure::new(*id, is_loaded(id), node.loads.get(*id).bytes)).collect();
+        let describe = |id: &RegionId| {
+            let mut exposure = Exposure::new(*id, is_loaded(id), node.loads.get(*id).bytes);
+            exposure.is_sole_suspect = suspects.is_some_and(|suspects| *suspects == [*id]);
+            exposure
+        };
+        let led: Vec<_> = attempted.map(describe).collect();
         let mut victim = Victim::new(*key);
         let [.., bytes] = node.throughput.rates_and_size();
         // A process that names its suspects reports no size. Its other regions count as small.

@@ -72,6 +72,7 @@ def increment(serial, key, place, epoch):
 def run_hook(serial, hook, call):
     now = knobs()
     if now.get("crash") == [hook, call["region"]]:
+        time.sleep(now.get("crash_after_ms", 0) / 1000)
         os._exit(3)
     if hook == "open" and now.get("open_fails"):
         return 500, "no database"

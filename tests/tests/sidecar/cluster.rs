@@ -104,12 +104,13 @@ async fn a_failed_sidecar_leaves_no_condition_behind() {
     assert!(!status.contains("openings_fail"), "{status}");
 }
 
-async fn a_crash_quarantines_its_region(hook: &str) {
-    let mut site = Site::start("5s", "").await;
+/// The application exits `after_ms` into each call of `hook` for one region, unless a timeout in `flags` comes first.
+async fn a_crash_quarantines_its_region(hook: &str, after_ms: u64, flags: &str) {
+    let mut site = Site::start("5s", flags).await;
     let (first, second) = site.pair("--work --regions 4", 4).await;
     let regions = site.cluster.regions(0).await.unwrap();
     let (poison, mut sidecars, mut crashes) = (regions[1].region_id, [first, second], 0);
-    site.apps.set(json!({ "crash": [hook, poison], "again_ms": 200 }));
+    site.apps.set(json!({ "crash": [hook, poison], "crash_after_ms": after_ms, "again_ms": 200 }));
     if hook == "open" {
         sidecars[0].signal_app(Signal::KILL);
     }
@@ -124,26 +125,44 @@ async fn a_crash_quarantines_its_region(hook: &str) {
         let work = site.apps.calls("work");
         let working: BTreeSet<u64> =
             work.iter().filter(|it| it.began > since + 5.0).map(|it| it.region()).collect();
-        if working.len() == 3 && !working.contains(&poison) {
-            Ok(())
-        } else {
-            Err(format!("{working:?}, {crashes} crashes"))
+        if working.len() != 3 || working.contains(&poison) {
+            return Err(format!("{working:?}, {crashes} crashes"));
         }
+        let why = metactl::on(&site.cluster, &format!("why region {poison}")).await.data;
+        if why.contains("quarantined") { Ok(()) } else { Err(why) }
     })
     .await;
-    site.shows(&format!("why region {poison}"), "quarantined").await;
     assert_ne!(metactl::on(&site.cluster, "status").await.code, 0);
     assert!(crashes <= 6, "{crashes} crashes");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_region_whose_work_crashes_is_quarantined() {
-    a_crash_quarantines_its_region("work").await;
+    a_crash_quarantines_its_region("work", 0, "").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_region_whose_open_crashes_is_quarantined() {
-    a_crash_quarantines_its_region("open").await;
+    a_crash_quarantines_its_region("open", 0, "").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_region_whose_work_never_returns_is_quarantined() {
+    a_crash_quarantines_its_region("work", 600_000, "--call-timeout 4s").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_asks_for_a_new_sidecar_when_all_are_gone() {
+    let mut site = Site::on(Cluster::steady().datanodes(1).start().await, "");
+    let last = site.apps.start("--work --regions 2").await;
+    site.cluster.all_writable(2, LONG).await;
+    last.signal_app(Signal::KILL);
+    let status = eventually(LONG, "status names the cure", async || {
+        let status = metactl::on(&site.cluster, "status").await.data;
+        if status.contains("Start a sidecar of keyspace jobs.") { Ok(status) } else { Err(status) }
+    })
+    .await;
+    assert!(!status.contains(" again") && !status.contains("accept-loss"), "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -109,6 +109,31 @@ fn only_a_region_that_is_known_to_be_small_has_the_short_proof_time() {
     }
 }
 
+/// Kills a process for each of `is_sole_suspect`, `survived` seconds after it has loaded the region. Returns the region's
+/// level after each death.
+fn levels_after_late_crashes<const N: usize>(is_sole_suspect: [bool; N], survived: u64) -> [u32; N] {
+    let (mut crashes, mut now) = (Crashes::default(), BootTime::from_millis(1));
+    is_sole_suspect.map(|is_sole_suspect| {
+        crashes.retry(&0);
+        crashes.advance(&[(0, Some(Observation::new(node(), None, true, true)))], now);
+        for _ in 0..survived {
+            now = now + Duration::from_secs(1);
+            crashes.advance(&[(0, Some(Observation::new(node(), Some(now), true, true)))], now);
+        }
+        assert!(crashes.records().is_empty(), "a region that was survived is still watched");
+        let exposure = Exposure { is_sole_suspect, ..Exposure::new(0, false, 0) };
+        crashes.record_death(Victim::new(node()), [exposure], now);
+        crashes.records()[&0].level
+    })
+}
+
+#[test]
+fn a_sole_suspect_is_held_even_if_it_kills_late() {
+    assert_eq!(levels_after_late_crashes([true; 4], 35), [0, 1, 2, 3]);
+    assert_eq!(levels_after_late_crashes([true; 4], 70), [0; 4]);
+    assert_eq!(levels_after_late_crashes([true, false, true, false], 35), [0; 4]);
+}
+
 #[test]
 fn a_failure_on_the_second_datanode_quarantines() {
     let (mut failures, region, at) =
