@@ -67,4 +67,13 @@ contained "$name" /datanode put --metasrv meta:3002 --keyspace users ada 1815
 # The machine's choice of name services must not matter.
 echo 'hosts: mymachines resolve' >"$services"
 [ "$(contained --volume "$services:/etc/nsswitch.conf:ro" "$name" /datanode get --metasrv meta:3002 --keyspace users ada)" = 1815 ]
+# The sidecar starts itself again to launch its application. Any HTTP server will do as one.
+contained --detach "$name" /datanode sidecar --metasrv meta:3002 --keyspace rooms --regions 2 --route '/rooms/{key}' \
+    --addr 0.0.0.0:8080 --app-port 3003 -- /metasrv serve --embedded /other
+for _ in $(seq 30); do
+    contained "$name" /metactl --metasrv meta:3002 keyspace show rooms && break
+    sleep 1
+done
+contained "$name" /metactl --metasrv meta:3002 keyspace show rooms
+contained "$name" /metactl --metasrv meta:3002 wait --for healthy --timeout 30s
 echo 'the static programs run, and resolve host names'
