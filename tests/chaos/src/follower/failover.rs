@@ -6,7 +6,7 @@ use metasrv_tests::wait::now;
 
 use super::trial::{Trial, VICTIM};
 use crate::report::percentile;
-use crate::world::outage::{Outage, Target};
+use crate::world::outage::{BETWEEN_KILLS, Outage, Target};
 
 /// The least cold pause, as a multiple of an empty region's, with which the figures count.
 pub const MIN_COLD_RATIO: f64 = 20.0;
@@ -45,6 +45,7 @@ pub async fn kill(trial: &mut Trial, arm: &str, rounds: usize) -> Result<Kills, 
     let (mut pauses, mut exits, mut loads) = (Vec::new(), Vec::new(), 0);
     let survivors: Vec<u64> = trial.ids().into_iter().filter(|id| *id != VICTIM).collect();
     for _ in 0..rounds {
+        tokio::time::sleep(BETWEEN_KILLS).await;
         let loads_before = trial.loads(&survivors).await?;
         let killed_at = now();
         trial.fail(Target::Datanode(VICTIM), Outage::Kill)?;

@@ -4,7 +4,6 @@
 
 use std::time::Duration;
 
-use metasrv_core::quarantine::PROOF_TIME;
 use metasrv_proto::admin::{MergeRequest, SplitRequest};
 use metasrv_tests::wait::{now, reach};
 
@@ -13,7 +12,7 @@ use crate::check::history::Destination;
 use crate::workload::RANGED;
 use crate::workload::writers::Writers;
 use crate::world::World;
-use crate::world::outage::{Outage, Target};
+use crate::world::outage::{BETWEEN_KILLS, Outage, Target};
 use crate::{REASON, text};
 
 /// Number of regions that the keyspace starts with. Region `n` has writer `2n` in its left half, and `2n + 1` in its right half.
@@ -27,10 +26,6 @@ const WATCHED_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Time for the writers to reach their interval before a fault.
 const WARM_UP: Duration = Duration::from_millis(200);
-
-/// Pause between two kills of a datanode. Earlier kills look like a region that kills its processes, which the leader
-/// quarantines. The margin covers the heartbeat that shows the region's survival.
-const BETWEEN_KILLS: Duration = PROOF_TIME.saturating_add(Duration::from_millis(1_500));
 
 /// Longest time from the request to the kill. Some kills come before the change is stored, and others after it is complete.
 const MAX_KILL_DELAY_MS: u64 = 15;

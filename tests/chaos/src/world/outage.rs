@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use metasrv_core::quarantine::PROOF_TIME;
 use metasrv_tests::place::Place;
 use metasrv_tests::process::Process;
 use metasrv_tests::proxy::Proxy;
@@ -10,6 +11,10 @@ use metasrv_tests::wait::PATIENCE;
 use rustix::process::Signal;
 
 use super::World;
+
+/// Pause between two kills of a datanode. Earlier kills look like a region that kills its processes, which the leader
+/// quarantines. The margin covers the heartbeat that shows the region's survival.
+pub const BETWEEN_KILLS: Duration = PROOF_TIME.saturating_add(Duration::from_millis(1_500));
 
 /// A part of the world that can fail.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
