@@ -8,7 +8,7 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::time::Duration;
 
 use clap::Args;
-use metasrv_client::{CallError, ConnectionFault, KeyRange, Route, Router, Served};
+use metasrv_client::{CallError, ConnectionFault, KeyRange, Route, Router, Served, root_cause};
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{DeleteRequest, GetRequest, KeyValuePair, PutRequest, ScanRequest, ScanResponse};
 use metasrv_proto::key_text::{format_hex, format_key};
@@ -20,7 +20,6 @@ use tonic::{Code, Status};
 
 use super::exit::{CommandFailure, EXIT_NOT_FOUND, EXIT_USAGE};
 use super::flags::ClientFlags;
-use super::health::root_cause;
 use super::service::MAX_VALUE_BYTES;
 
 pub(crate) use connection::Connection;

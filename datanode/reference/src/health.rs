@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use clap::Args;
-use metasrv_client::ConnectionFault;
+use metasrv_client::{ConnectionFault, root_cause};
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{DatanodeStatusRequest, DatanodeStatusResponse};
 use metasrv_settings::{address, value};
@@ -92,7 +92,8 @@ pub async fn probe(options: &HealthOptions) -> Result<String, String> {
         }
         Ok(Ok((_, status))) if options.ready && status.warming_up => Err(format!(
             "{addr} is warming up: {} of {} followers loaded. The datanode is ready once metasrv has \
-             assigned its followers and they have loaded, or after --warm-up-limit",
+             assigned its followers and they have loaded, or after --warm-up-limit. A quarantined follower \
+             does not load; `metactl status` names it",
             status.followers_warm, status.followers
         )),
         Ok(Ok((ServingStatus::Serving, status))) => {
@@ -180,15 +181,6 @@ fn local_address(addr: SocketAddr) -> SocketAddr {
         ip => ip,
     };
     SocketAddr::new(ip, addr.port())
-}
-
-/// Returns the message of the innermost cause, such as "connection refused" instead of "transport error".
-pub fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut error = error;
-    while let Some(source) = error.source() {
-        error = source;
-    }
-    error.to_string()
 }
 
 #[cfg(test)]
