@@ -299,6 +299,11 @@ impl Node {
         !self.storage.is_empty() && metasrv_core::automatic_id::belongs_to(key.id, &self.storage)
     }
 
+    /// Returns the keyspace of `key`, if it has an automatic id on this node's storage.
+    pub fn sidecar_keyspace(&self, key: &NodeKey) -> Option<Arc<str>> {
+        self.is_automatic(key).then(|| Arc::clone(&self.storage))
+    }
+
     /// Returns whether the recorded process is proven to have exited.
     pub fn is_dead(&self) -> bool {
         self.exit_proof.as_ref().is_some_and(|certificate| Some(certificate.ended) == self.holder.current())

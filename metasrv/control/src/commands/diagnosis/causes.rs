@@ -169,7 +169,7 @@ impl Diagnosis<'_> {
             let moves = self.targets.check(cx, (key, node), regions, Source::Absent) && !is_held && can_store;
             let waited_for = if is_lost || node.is_dead() { silence } else { leader.timing().region_lease };
             let left = waited_for.saturating_sub(silence).max(leased_for);
-            let sidecar_of = node.is_automatic(key).then(|| node.storage.clone());
+            let sidecar_of = node.sidecar_keyspace(key);
             (FaultKind::Absent { absence: Absence::of_node(node), moves, sidecar_of }, moves.then_some(left))
         };
         let fault = Fault::new(kind, key, describe_node(key, node));
@@ -226,7 +226,11 @@ impl Diagnosis<'_> {
         } else if let Some(from) = node.taken_over.get(&region).filter(|from| *from != key) {
             return Fault {
                 left: Some(Duration::ZERO),
-                ..Fault::new(FaultKind::FailingOver, from, String::new())
+                ..Fault::new(
+                    FaultKind::FailingOver { is_sidecar: node.is_automatic(from) },
+                    from,
+                    String::new(),
+                )
             };
         } else {
             let since = node.in_transition_since.map_or(now, |(_, since)| since);

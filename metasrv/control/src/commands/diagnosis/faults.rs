@@ -60,7 +60,10 @@ pub enum FaultKind {
     /// A new process of the datanode waits for the old one's leases to expire.
     Restarted,
     /// The datanode has failed, and other datanodes are opening its regions.
-    FailingOver,
+    FailingOver {
+        /// The datanode has an automatic id, and cannot be started again.
+        is_sidecar: bool,
+    },
     OpenFails,
     /// The storage lacks a state that a region has served.
     StorageBehind,
@@ -126,7 +129,8 @@ impl Fault {
     /// Adds the datanodes of an equal fault.
     pub fn merge(&mut self, other: &Fault) {
         // Several datanodes may be opening the regions of one failed datanode.
-        let is_known = |id: &NodeId| self.kind == FaultKind::FailingOver && self.nodes.contains(id);
+        let is_known =
+            |id: &NodeId| matches!(self.kind, FaultKind::FailingOver { .. }) && self.nodes.contains(id);
         let new: Vec<NodeId> = other.nodes.iter().copied().filter(|id| !is_known(id)).collect();
         self.nodes.extend(new);
         self.regions = self.regions.saturating_add(other.regions);
@@ -160,7 +164,9 @@ impl Fault {
         match self.kind {
             FaultKind::Restarting { .. } => CauseCode::RestartPlanned,
             FaultKind::Absent { absence: Absence::ShutDown, .. } => CauseCode::NodeStopped,
-            FaultKind::Absent { .. } | FaultKind::Restarted | FaultKind::FailingOver => CauseCode::NodeLost,
+            FaultKind::Absent { .. } | FaultKind::Restarted | FaultKind::FailingOver { .. } => {
+                CauseCode::NodeLost
+            }
             FaultKind::OpenFails | FaultKind::StorageBehind | FaultKind::LacksData { .. } => {
                 CauseCode::OpenFailed
             }
@@ -207,7 +213,7 @@ impl Fault {
                     "{subject} {has} restarted. {regions} will reopen in {left}, when the old leases expire"
                 )
             }
-            FaultKind::FailingOver => {
+            FaultKind::FailingOver { .. } => {
                 format!(
                     "{names} {has} failed. Other datanodes are opening {} regions",
                     self.inflect("its", "their")
@@ -265,14 +271,16 @@ impl Fault {
                 let network = if is_gone { String::new() } else { format!(", or restore the network to {names}") };
                 manual(format!("Start a sidecar of keyspace {keyspace}{network}."))
             }
-            (FaultKind::Absent { sidecar_of: Some(_), .. }, _) => manual(NO_ACTION.to_owned()),
+            (FaultKind::Absent { sidecar_of: Some(_), .. } | FaultKind::FailingOver { is_sidecar: true }, _) => {
+                manual(NO_ACTION.to_owned())
+            }
             (FaultKind::Restarting { .. } | FaultKind::Absent { absence: Absence::ShutDown, moves: false, .. }, _) => {
                 manual(format!("Start {names} again."))
             }
             (FaultKind::Absent { moves: false, .. }, _) => {
                 manual(format!("Start {names} again, or restore the network to {it}."))
             }
-            (FaultKind::Absent { .. } | FaultKind::FailingOver, _) => {
+            (FaultKind::Absent { .. } | FaultKind::FailingOver { .. }, _) => {
                 manual(format!("{NO_ACTION} To restore capacity, start {names} again."))
             }
             (FaultKind::Restarted | FaultKind::LacksData { moves: true }, _) => manual(NO_ACTION.to_owned()),
@@ -333,4 +341,19 @@ fn repair_or_override(faulty: &str) -> (String, String) {
         "Repair {faulty} if you can. If the working datanodes can carry the load, move the regions to them."
     );
     (advice, OVERRIDE_COMMAND.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_sidecar_is_not_to_be_started_again() {
+        let advice = |is_sidecar| {
+            let key = NodeKey::datanode(ClusterId(0), NodeId(7));
+            Fault::new(FaultKind::FailingOver { is_sidecar }, &key, String::new()).into_cause().advice
+        };
+        assert_eq!(advice(true), NO_ACTION);
+        assert!(advice(false).ends_with("start datanode 7 again."), "{}", advice(false));
+    }
 }

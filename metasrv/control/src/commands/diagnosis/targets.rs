@@ -172,8 +172,7 @@ impl TargetSearch {
         region: RegionId,
     ) {
         let is_storage_missing = obstacle.is_storage_missing;
-        let sidecars_of =
-            (source == Source::Absent && node.is_automatic(key)).then(|| Arc::clone(&node.storage));
+        let sidecars_of = node.sidecar_keyspace(key).filter(|_| source == Source::Absent);
         let same = self.dead_ends.iter().position(|it| {
             (it.source, it.cluster, &it.obstacle.fixes, it.obstacle.is_storage_missing, &it.sidecars_of)
                 == (source, key.cluster, &obstacle.fixes, is_storage_missing, &sidecars_of)
