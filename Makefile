@@ -11,18 +11,22 @@ TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
 export PATH := $(PATH):$(TARGET)/etcd/usr/bin
 export CARGO MAKE
 
-# Cargo compiles the dependencies again for each set of features. All debug builds of the test tiers therefore select the workspace
-# with its dev-dependencies. tests/features keeps the features of the packages that `make test` leaves out.
+# Cargo compiles the dependencies again for each set of features. All debug builds of the test tiers therefore select tests/features,
+# which enables the features of the whole workspace and of its dev-dependencies.
 EVERYTHING := --workspace --bins --tests --examples
-QUICK = $(shell sh tools/run-tests.sh --targets)
+QUICK_TARGETS ?= $(shell sh tools/run-tests.sh --targets)
 
 # All release builds for measurements select the same packages, and each names the programs that it needs.
 RELEASE := $(CARGO) build --release $(addprefix -p ,metasrv datanode-reference accounts metasrv-bench metasrv-chaos) \
 	--bin metasrv --bin metactl --bin datanode
 
+# With PROFILE=debug, `make chaos` and `make test-compose` use the build of the tests. Their counts then hold, but their times do not.
+PROFILE ?= release
+PROGRAMS = $(if $(filter debug,$(PROFILE)),$(CARGO) programs,$(if $(filter release,$(PROFILE)),$(RELEASE),$(error PROFILE is debug or release)))
+
 # Runs a command, and records its time and result.
 STAGE := sh tools/stage.sh
-# Runs other targets to the end, even if one fails, and prints the count of results as its last line.
+# Runs other targets as stages, and prints the count of results as its last line.
 PARTS := sh tools/run-parts.sh
 # Runs a tier's tests. The programs under test must be built already.
 TESTS := METASRV_BIN_DIR=$(TARGET)/debug sh tools/run-tests.sh
@@ -32,11 +36,9 @@ SKIP := sh tools/skip.sh
 include tools/proof.mk tools/upgrade.mk
 
 .PHONY: help build run check reference docs package crates dashboard-picture bench scale chaos mutants coverage \
-	test test-all test-deep test-rest quick-tests build-rest rest-tests other-tests last-tests simulations doc-tests \
-	deep-tools deep-tools-tests deep-tools-machines deep-tools-old-manual deep-tools-install deep-tools-features tools-tests \
-	tools-tests-programs tools-machines-programs tools-old-manual-programs tools-install-programs tools-features-programs \
-	test-manual test-install test-machines machines-pages machines-old-manual test-current-etcd test-export test-compose debug-compose test-kubernetes test-package \
-	lint lint-format lint-clippy lint-small-datanode lint-python lint-page lint-examples fmt fmt-page \
+	test test-all test-deep quick-tests build-all contract-tests other-tests last-tests simulations doc-tests deep-tools tools-tests \
+	test-manual test-install test-machines test-current-etcd test-export test-small-datanode test-compose test-kubernetes test-package \
+	lint lint-format lint-clippy lint-python lint-page lint-examples lint-workflows fmt fmt-page \
 	etcd current-etcd postgres chromium nginx curl lint-tools page-tools zookeeper deploy-tools helm s3 python-example languages promtool mdbook
 
 help:
@@ -48,7 +50,7 @@ help:
 	@echo '  make crates             run cargo package for every public crate'
 	@echo 'Test (tests/README.md)'
 	@echo '  make test               run the unit tests, six simulations and the core tests on a real etcd; needs no root'
-	@echo '  make test-all           run make test, the linters, all other tests, the manual and Compose (root, Docker)'
+	@echo '  make test-all           run make test, the linters, all other tests, the unit mutations, the manual and Compose (root, Docker)'
 	@echo '  make test-deep          run the deep suites (root, Docker, git history); SUITE=proof, upgrade or tools runs one'
 	@echo '  make check P=control    run clippy and the tests of one crate; ARGS=failover selects tests by name;'
 	@echo '                          P=datanode-postgres needs make postgres'
@@ -66,6 +68,7 @@ help:
 	@echo '  make lint               run rustfmt, clippy, ruff and mypy; make lint-python checks Python only'
 	@echo '  make lint-page          lint the page of the web console; make fmt-page formats it'
 	@echo '  make lint-examples      lint the examples in Go and JavaScript'
+	@echo '  make lint-workflows     run actionlint on .github/workflows'
 	@echo '  make fmt                format Rust and Python'
 	@echo '  make reference          regenerate the reference pages in docs/reference'
 	@echo '  make dashboard-picture  redraw docs/dashboard.png from a live cluster'
@@ -74,6 +77,7 @@ help:
 	@echo '                          selects parts, ARGS="--nodes 1000" uses fewer datanodes, ARGS=--help lists the parts'
 	@echo '  make scale              create, list and drain 100,000 regions on 100 datanodes'
 	@echo '  make chaos              inject real faults and measure the pauses; ROUNDS=5 sets the rounds of each fault'
+	@echo '                          PROFILE=debug checks the counts with the build of make test'
 	@echo '                          FAULT=leader-kill selects one fault. These prefixes select a group:'
 	@echo '                          leader-, etcd-, region-, keyspace-, fleet-, follower-, disaster-, contain-, sidecar-, mixed (tests/README.md)'
 	@echo '  make sharding           simulate sharding by load in virtual time; ARGS="--seeds 3" runs fewer seeds'
@@ -88,9 +92,6 @@ help:
 build:
 	$(CARGO) build -p metasrv -p datanode-reference --bins
 
-# These mostly build from nothing, which incremental compilation slows down. With CARGO_INCREMENTAL=1, builds after an edit are faster.
-run test test-all test-deep: export CARGO_INCREMENTAL ?= 0
-
 # If no etcd can be had, the playground uses the embedded store and says so.
 # The programs are those of `make test`, which therefore compiles only the tests afterwards.
 run:
@@ -102,8 +103,12 @@ run:
 test:
 	@$(PARTS) quick-tests
 
+# With this QUICK_TARGETS, `make test` takes its system tests from the program `system`, instead of compiling them again as `system_quick`.
+test-all: export QUICK_TARGETS = --workspace
+test-all: export PROFILE = debug
 test-all:
-	@$(PARTS) test test-rest
+	@$(PARTS) lint-format build-all lint-python lint-page lint-examples lint-workflows lint-clippy \
+		test contract-tests unit-mutations other-tests last-tests
 
 SUITES := proof upgrade tools
 test-deep:
@@ -111,27 +116,22 @@ test-deep:
 	@$(PARTS) $(addprefix deep-,$(or $(SUITE),$(SUITES)))
 
 quick-tests: etcd
-	@$(STAGE) build sh -c '$(CARGO) test --no-run $(QUICK) && $(CARGO) programs'
-	@$(STAGE) tests env $(TESTS) quick $(QUICK)
-
-# What `make test-all` adds to `make test`. Tests in real time leave a third of the processors idle. Clippy and the targets in AHEAD
-# therefore compile beside them, at the lowest priority. That only fills caches: a later stage repeats each, and reports its result.
-test-rest:
-	@$(PARTS) build-rest rest-tests lint-format lint-python lint-page lint-examples lint-clippy
+	@$(STAGE) build sh -c '$(CARGO) test --no-run $(QUICK_TARGETS) && $(CARGO) programs'
+	@$(STAGE) tests env $(TESTS) quick $(QUICK_TARGETS)
 
 # Downloads leave the processors idle, so they run beside the build.
-build-rest: etcd
-	@$(STAGE) 'install tools' $(MAKE) current-etcd postgres python-example languages deploy-tools promtool chromium nginx curl s3 & \
+build-all: etcd
+	@$(STAGE) 'install tools' $(MAKE) current-etcd postgres python-example languages deploy-tools promtool chromium nginx curl s3 \
+			lint-tools page-tools mdbook & \
 		$(STAGE) build $(CARGO) build $(EVERYTHING); built=$$?; wait $$! && exit $$built
 
-rest-tests:
-	@TEST_RESULTS= TEST_SKIPPED= nice -n 19 $(MAKE) -k lint-clippy $(AHEAD) >$(TARGET)/ahead.log 2>&1 & \
-		$(PARTS) other-tests last-tests; status=$$?; wait; exit $$status
+contract-tests:
+	@$(TESTS) contracts --workspace
 
 # The simulations run in virtual time, so they can use the processors while the last tests wait.
 last-tests:
 	@nice -n 19 $(PARTS) simulations >$(TARGET)/simulations.log 2>&1 & \
-		$(PARTS) doc-tests test-manual test-current-etcd debug-compose; status=$$?; \
+		$(PARTS) doc-tests test-manual test-current-etcd test-compose; status=$$?; \
 		wait $$! || status=1; cat $(TARGET)/simulations.log; exit $$status
 
 simulations:
@@ -144,32 +144,7 @@ doc-tests:
 	@$(TESTS) plain --workspace --doc
 
 deep-tools:
-	@$(PARTS) deep-tools-tests deep-tools-machines deep-tools-old-manual deep-tools-install deep-tools-features
-
-# The parts of `tools`, for .ci/run.
-deep-tools-tests:
-	@$(PARTS) tools-tests
-
-deep-tools-machines:
-	@$(PARTS) machines-pages
-
-deep-tools-old-manual:
-	@$(PARTS) machines-old-manual
-
-deep-tools-install:
-	@$(PARTS) test-install
-
-deep-tools-features:
-	@$(PARTS) test-export lint-small-datanode
-
-# Only parts with a target directory of their own can compile ahead.
-tools-tests-programs tools-machines-programs tools-features-programs:
-
-tools-old-manual-programs:
-	@$(MAKE) upgrade-programs BASE=0d3ef40
-
-tools-install-programs:
-	python3 tests/manual/install.py --build-only
+	@$(PARTS) tools-tests test-machines test-install test-export test-small-datanode
 
 tools-tests: etcd postgres chromium nginx s3
 	@$(STAGE) build $(CARGO) build $(EVERYTHING)
@@ -189,14 +164,14 @@ test-install:
 HAS_DOCKER := docker info >/dev/null 2>&1
 HAS_S3 := [ -x $(TARGET)/s3/bin/minio ]
 
-test-machines: machines-pages machines-old-manual
-
-# The first follows docs/deploy/machines.md and the other how-to pages in containers. The second installs a cluster by the manual of
+# `pages` follows docs/deploy/machines.md and the other how-to pages in containers. `old-manual` installs a cluster by the manual of
 # 0d3ef40, and upgrades it.
-machines-pages machines-old-manual: export METASRV_BIN_DIR := $(TARGET)/debug
-machines-pages machines-old-manual: machines-%: etcd s3
-	@if [ "$$(id -u)" = 0 ] && $(HAS_DOCKER) && $(HAS_S3); then $(CARGO) programs && \
-		$(if $(filter old-manual,$*),$(MAKE) tools-old-manual-programs &&) python3 tests/manual/machines.py $* $(ARGS); \
+test-machines: export METASRV_BIN_DIR := $(TARGET)/debug
+test-machines: etcd s3
+	@if [ "$$(id -u)" = 0 ] && $(HAS_DOCKER) && $(HAS_S3); then set -e; $(CARGO) programs; \
+		python3 tests/manual/machines.py pages $(ARGS); \
+		sh tools/build-base.sh 0d3ef40 $(UPGRADE)/0d3ef40 $(UPGRADE)/build; \
+		python3 tests/manual/machines.py old-manual $(ARGS); \
 	else $(SKIP) $@ 'it needs root, a Docker engine and an S3 server (make s3)'; fi
 
 # Rewrites the generated sections of the reference pages.
@@ -208,7 +183,6 @@ reference:
 docs: mdbook
 	PATH="$(TARGET)/mdbook/bin:$$PATH" python3 tools/build-docs.py $(TARGET)/docs
 
-# The first run for a crate compiles its dependencies again, with that crate's features.
 check:
 	@sh tools/check-crate.sh '$(P)' $(ARGS)
 
@@ -229,14 +203,25 @@ component = if $(CARGO) $(1) --version >/dev/null 2>&1; then set -x; $(CARGO) $(
 lint-format:
 	@$(call component,fmt,rustfmt,--all --check)
 
-# Cargo locks its target directory. With a directory of its own, clippy can run beside the tests.
+# The second command covers the core as it is shipped, without the feature `mutations`.
 lint-clippy:
-	@sh tools/seed-target.sh $(TARGET)/clippy
-	@$(call component,clippy,clippy,--workspace --all-targets --target-dir $(TARGET)/clippy -- -D warnings)
+	@$(call component,clippy,clippy,--workspace --all-targets -- -D warnings && $(CARGO) clippy -p metasrv-core -- -D warnings)
 
-# The datanode without object storage.
-lint-small-datanode:
-	@$(call component,clippy,clippy,-p datanode-reference --no-default-features -- -D warnings)
+lint-workflows:
+	@if sh tools/install-conda.sh $(TARGET)/actionlint actionlint=1.7.12; then \
+		PATH="$(TARGET)/actionlint/bin:$$PATH" actionlint .github/workflows/*.yaml; \
+	else $(SKIP) $@ 'actionlint cannot be installed'; fi
+
+# Lints the datanode without object storage, which the README suggests for the sidecar, and runs the sidecar's guarantees on it.
+SMALL := -p datanode-reference --no-default-features
+test-small-datanode: etcd postgres
+	@$(call component,clippy,clippy,$(SMALL) -- -D warnings)
+	$(CARGO) build $(SMALL)
+	install -D -t $(TARGET)/small $(TARGET)/debug/datanode
+	sh tools/check-shipped.sh $(TARGET)/small/datanode
+	$(CARGO) programs
+	ln -sf ../debug/metasrv ../debug/metactl $(TARGET)/small
+	METASRV_BIN_DIR=$(TARGET)/small sh tools/run-tests.sh rest --workspace --test system sidecar::guarantees::
 
 LINT_PYTHON := $(TARGET)/lint-tools/bin/python tools/lint-python.py
 lint-python: lint-tools
@@ -274,26 +259,21 @@ scale: etcd
 FLEET_FAULTS := $(filter fleet-% disaster-%,$(or $(FAULT),fleet-))
 chaos: etcd $(if $(FLEET_FAULTS)$(findstring s3,$(ARGS)),s3) \
 		$(if $(FLEET_FAULTS)$(filter follower-% sidecar-%,$(FAULT))$(findstring postgres,$(ARGS)),postgres)
-	$(RELEASE) --bin chaos --bin kv-shard
-	METASRV_BIN_DIR=$(TARGET)/release $(TARGET)/release/chaos \
+	$(PROGRAMS) --bin chaos --bin kv-shard
+	METASRV_BIN_DIR=$(TARGET)/$(PROFILE) $(TARGET)/$(PROFILE)/chaos \
 		$(if $(FAULT),--fault $(FAULT)) $(if $(ROUNDS),--rounds $(ROUNDS)) $(ARGS)
 
 # The export of spans is behind a feature that no other build enables.
 test-export:
 	@$(TESTS) plain -p metasrv-trace --features collector --test export
 
-# PROFILE=debug uses the programs of the other tests, which saves the release build. Its figures are then those of debug builds.
-PROFILE ?= release
 test-compose: s3 postgres curl
 	@if $(HAS_DOCKER) && { docker compose version || docker-compose version; } >/dev/null 2>&1; then set -ex; \
-		$(if $(filter debug,$(PROFILE)),$(CARGO) programs,$(RELEASE)) --bin accounts --bin compose; \
+		$(PROGRAMS) --bin accounts --bin compose; \
 		METASRV_BIN_DIR=$(TARGET)/$(PROFILE) $(TARGET)/$(PROFILE)/compose $(ARGS); \
 		tools/test-accounts-compose.sh $(TARGET)/$(PROFILE); \
 		tools/test-sidecar-compose.sh; \
 	else $(SKIP) $@ 'it needs a Docker engine, and docker compose or docker-compose'; fi
-
-debug-compose:
-	@$(MAKE) test-compose PROFILE=debug
 
 # Needs root, Docker, and micromamba or conda. Programs and images stay in target/kubernetes.
 test-kubernetes: etcd helm s3
@@ -308,6 +288,7 @@ package:
 	sh deploy/package/static.sh $(TARGET) $(TARGET)/dist/static
 	$(CARGO) build --locked --release -p metasrv --bins
 	$(CARGO) build --locked --release -p datanode-reference --bins
+	sh tools/check-shipped.sh $(TARGET)/dist/static/* $(addprefix $(TARGET)/release/,metasrv metactl datanode)
 	@if $(MAKE) mdbook; then $(MAKE) docs; else rm -rf $(TARGET)/docs; $(SKIP) docs 'without mdBook, the manual is packaged only as Markdown'; fi
 	sh deploy/package/build.sh $(TARGET)/release $(TARGET)/dist $(TARGET)/docs
 

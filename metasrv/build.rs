@@ -1,22 +1,17 @@
 //! Sets `BUILD_COMMIT` to the commit that is being built, or to an empty string if it is unknown.
 //! `datanode/reference/build.rs` is a link to this file.
 //!
-//! The sources, in order: the variable `GIT_COMMIT`, for builds without a repository such as an image; the
-//! file that `cargo package` adds to a crate; the repository. Only release builds ask the repository. They must
-//! then be rebuilt after each commit, which in a debug build would recompile every test that imports this crate.
+//! The sources, in order: the file that `cargo package` adds to a crate; the repository. Only release builds ask the
+//! repository. They must then be rebuilt after each commit, which in a debug build would recompile every test that
+//! imports this crate. For the same reason, each `main` reads the variable `GIT_COMMIT` itself.
 
 use std::path::Path;
 use std::process::Command;
 
-/// Number of hexadecimal digits that programs show.
-const COMMIT_DIGITS: usize = 7;
-
 fn main() {
-    println!("cargo::rerun-if-env-changed=GIT_COMMIT");
-    let given = std::env::var("GIT_COMMIT").ok().filter(|commit| !commit.is_empty());
-    let commit = given.or_else(packaged_commit).or_else(checked_out_commit).unwrap_or_default();
-    let digits: String = commit.chars().take_while(char::is_ascii_hexdigit).take(COMMIT_DIGITS).collect();
-    println!("cargo::rustc-env=BUILD_COMMIT={digits}");
+    println!("cargo::rerun-if-changed=build.rs");
+    let commit = packaged_commit().or_else(checked_out_commit).unwrap_or_default();
+    println!("cargo::rustc-env=BUILD_COMMIT={commit}");
 }
 
 fn packaged_commit() -> Option<String> {

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Checks the safety rules whose removal only unit tests detect (sim/README.md). The tests listed for a rule must
 # pass with it, and one of them must fail without it. A compile error, a crash, a timeout or an empty filter fails the script.
-# Prints one table row for each rule. CARGO selects the cargo to use. With `--build-only`, only compiles the tests.
+# Prints one table row for each rule. CARGO selects the cargo to use.
 set -eu
 cd "$(dirname "$0")/.."
 tried=0
@@ -9,14 +9,12 @@ survived=0
 # The selections of tests that have passed with all rules.
 controls=
 
-# Property tests must not save the failures that a mutation causes. Their seed depends only on the sources.
-PROPTEST_RNG_SEED=$(sh tools/source-hash.sh)
-export PROPTEST_RNG_SEED PROPTEST_DISABLE_FAILURE_PERSISTENCE=true
+# Property tests must not save the failures that a mutation causes.
+export PROPTEST_RNG_SEED=1 PROPTEST_DISABLE_FAILURE_PERSISTENCE=true
 
-# One line of JSON for each compiled target.
-built=$("${CARGO:-cargo}" test --no-run --lib --features metasrv-core/mutations --message-format json-render-diagnostics \
+# One line of JSON for each compiled target. These are the programs of `make test`.
+built=$("${CARGO:-cargo}" test --no-run --lib --message-format json-render-diagnostics -p metasrv-features \
     -p metasrv-core -p metasrv-store -p metasrv-control -p metasrv-client -p datanode -p datanode-object)
-[ "${1:-}" != --build-only ] || exit 0
 
 # Runs the tests of $package that match $tests, with the rule $1 disabled. Sets $status, $output and $command.
 run() {

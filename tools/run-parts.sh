@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs make targets one after the other, each as a stage (tools/stage.sh). A failure does not stop the later ones.
+# Runs make targets one after the other, each as a stage (tools/stage.sh). A failure stops the later ones only if CI is set.
 # The outermost call ends with a summary, whose last line is `N passed, N failed, N skipped`.
 #
 #   tools/run-parts.sh TARGET...
@@ -19,6 +19,7 @@ started=$(date +%s)
 status=0
 for part; do
     sh "$tools/stage.sh" "$part" "${MAKE:-make}" --no-print-directory "$part" || status=1
+    [ "$status" -eq 0 ] || [ -z "${CI:-}" ] || break
 done
 [ -n "$is_outermost" ] || exit "$status"
 

@@ -7,7 +7,7 @@
 # SELECTION is one of:
 #
 #   a profile of .config/nextest.toml   the tests of its default-filter
-#   rest                                every test that is not in `quick`, `simulations` or `tools`
+#   rest                                every test that is not in `quick`, `contracts`, `simulations`, `planted` or `tools`
 #   plain                               whatever the arguments select, always with `cargo test`: for doc tests
 #
 # NEXTEST=no uses `cargo test` although nextest is installed.
@@ -59,7 +59,8 @@ if [ "$selection" = --targets ]; then
     echo "--workspace$(list_of package --exclude) --lib$(list_of binary --test) --test system_quick"
     exit
 elif [ "$selection" = rest ]; then
-    filter="not ($(filter_of quick)) and not ($(filter_of simulations)) and not ($(filter_of tools))"
+    filter="not ($(filter_of quick))"
+    for profile in contracts simulations planted tools; do filter="$filter and not ($(filter_of $profile))"; done
 else
     filter=$(filter_of "$selection")
 fi || exit

@@ -1,14 +1,10 @@
 # Clusters of this build and of each released commit: tests/README.md. Needs the git history.
 
-.PHONY: upgrade-programs test-upgrade deep-upgrade
+.PHONY: test-upgrade deep-upgrade
 
 BASE ?= 0d3ef40 4e1560b 2e0ff25
 UPGRADE := $(TARGET)/upgrade
 MIXED ?= election failover handover standby deposition regions datanode region_sets terms
-
-# Builds the commits ahead of `make test-upgrade`.
-upgrade-programs:
-	@set -e; for base in $(BASE); do sh tools/build-base.sh "$$base" "$(UPGRADE)/$$base" "$(UPGRADE)/build"; done
 
 # For each commit: a rolling upgrade, then cluster tests in which every second process is of that commit, in both orders. Its
 # programs and figures are in target/upgrade/COMMIT. The first failure ends the run.
@@ -25,10 +21,3 @@ test-upgrade: etcd
 	done
 
 deep-upgrade: test-upgrade
-
-# The part of one commit, for .ci/run.
-deep-upgrade-%:
-	@$(MAKE) test-upgrade BASE=$*
-
-upgrade-%-programs:
-	@$(MAKE) upgrade-programs BASE=$*

@@ -8,16 +8,21 @@ use std::sync::OnceLock;
 /// The version that all crates of the workspace share.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-static COMMIT: OnceLock<&'static str> = OnceLock::new();
+/// Number of hexadecimal digits that programs show.
+const COMMIT_DIGITS: usize = 7;
 
-/// Records the commit that the program was built from. Only the first call has an effect.
-pub fn set_commit(commit: &'static str) {
-    COMMIT.get_or_init(|| commit);
+static COMMIT: OnceLock<String> = OnceLock::new();
+
+/// Records the commit that the program was built from. `given` is the build's variable `GIT_COMMIT`, which overrides the
+/// commit that the build script has `detected`. Only the first call has an effect.
+pub fn set_commit(given: Option<&str>, detected: &str) {
+    let commit = given.filter(|commit| !commit.is_empty()).unwrap_or(detected);
+    COMMIT.get_or_init(|| commit.chars().take_while(char::is_ascii_hexdigit).take(COMMIT_DIGITS).collect());
 }
 
 /// Returns the abbreviated commit that the program was built from, or an empty string if it is unknown.
 pub fn commit() -> &'static str {
-    COMMIT.get().copied().unwrap_or_default()
+    COMMIT.get().map_or("", String::as_str)
 }
 
 /// Returns this program's version for `--version` and logs, such as `0.1.1 (93f02f1)`.

@@ -4,12 +4,12 @@ use std::cell::RefCell;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use metasrv::config::{Config, LogConfig, LogFormat, StoreConfig};
-use metasrv::faults::Faults;
-use metasrv::metrics::Metrics;
-use metasrv::server::{Environment, serve_in};
+use metasrv_base::config::{Config, LogConfig, LogFormat, StoreConfig};
+use metasrv_base::faults::Faults;
+use metasrv_base::metrics::Metrics;
 use metasrv_core::sharding::ROUND;
 use metasrv_core::timing::Timing;
+use metasrv_server::server::{Environment, serve_in};
 use metasrv_tls::Dialer;
 use tokio::sync::watch;
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Once, PoisonError};
 use std::time::Duration;
 
-use metasrv::metrics::Metrics;
+use metasrv_base::metrics::Metrics;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};

@@ -123,18 +123,6 @@ impl Drop for Running {
     }
 }
 
-/// Returns the output of `tools/source-hash.sh`. It picks seeds and samples, so that one commit always gives one result.
-///
-/// # Errors
-/// The script failed, for example because the sources are no longer where this program was built.
-pub fn source_hash() -> Result<u64, String> {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/source-hash.sh");
-    let output = Command::new("sh").arg(script).stderr(Stdio::inherit()).output();
-    let output = output.map_err(|error| format!("cannot run {script}: {error}"))?;
-    let hash = String::from_utf8_lossy(&output.stdout).trim().parse().ok();
-    hash.filter(|_| output.status.success()).ok_or_else(|| format!("{script} printed no hash"))
-}
-
 /// Returns the target directory that this program was built into.
 pub fn target() -> PathBuf {
     let program = std::env::current_exe().unwrap_or_default();

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use metasrv::config::Config;
-use metasrv::faults::Faults;
+use metasrv_base::config::Config;
+use metasrv_base::faults::Faults;
 use metasrv_core::time::Clock as _;
 use metasrv_proto::admin::CandidateRecord;
 use rand::rngs::StdRng;

@@ -1,7 +1,7 @@
 //! Runs the interruption test on both shipped storages. Each failure is printed with the command that repeats it.
 //!
-//! The module `sampled` runs every seventh case, and the hash of the sources picks the first. `TEST_INTERRUPT_EVERY` sets
-//! another distance. `make interruptions` runs all cases.
+//! The module `sampled` runs every seventh case. `TEST_INTERRUPT_EVERY` sets another distance.
+//! `make interruptions` runs all cases.
 
 // A test fails by panicking.
 #![allow(clippy::unwrap_used, clippy::panic)]
@@ -69,7 +69,7 @@ mod sampled {
         run(env!("CARGO_BIN_EXE_object-interruptions"), &["--every", &every()]);
     }
 
-    /// Goal: over many commits, the samples cover every case. Method: list the samples of all offsets, and the default sample.
+    /// Goal: the samples of all offsets cover every case. Method: list them, and the default sample.
     #[test]
     fn the_offsets_partition_the_cases() {
         let list = |options: &[&str]| -> Vec<String> {
@@ -81,8 +81,7 @@ mod sampled {
         sampled.sort();
         all.sort();
         assert_eq!(sampled, all);
-        let hash = metasrv_sim::seeds::source_hash().unwrap();
-        assert_eq!(list(&["--every", "3"]), samples[(hash % 3) as usize]);
+        assert_eq!(list(&["--every", "3"]), samples[0]);
     }
 
     /// The hash covers every byte on the network, every storage operation of the change and every log line.

@@ -1,5 +1,5 @@
 //! Runs the simulation on a few seeds with `--short`. `make test` runs six fixed seeds, `make test-all` adds the module `sampled`,
-//! and `make deep-proof` runs 200 seeds of full length.
+//! and the deep suite `proof` adds the module `planted` and 200 new seeds of full length.
 
 // A test fails by panicking.
 #![allow(clippy::unwrap_used, clippy::panic)]
@@ -24,7 +24,7 @@ fn fixed_seeds_hold() {
     assert!(output.status.success(), "{said}");
 }
 
-/// Goal: an ordinary build cannot disable a safety rule. Method: ask it to, and expect a refusal.
+/// Goal: a simulator without its feature `mutations` does not ignore `--without`. Method: expect a refusal.
 #[test]
 fn no_rule_can_be_removed_as_it_is_built() {
     let output = Command::new(env!("CARGO_BIN_EXE_sim"))
@@ -75,8 +75,6 @@ fn the_book_lists_every_mutation() {
 }
 
 mod sampled {
-    use metasrv_sim::plant::Plant;
-
     use super::sim;
 
     /// Goal: a failing seed fails again. Method: compare the hashes of two runs of one seed, and of a run of another seed.
@@ -97,17 +95,23 @@ mod sampled {
         assert!(said.contains("sim_lane_suspicions 0 "), "{said}");
     }
 
-    /// Goal: each change to the sources meets new runs, with every kind of fault. Method: 16 seeds from the hash of the sources.
-    /// `METASRV_SIM_SEEDS` raises their number.
+    /// Goal: each change meets every kind of fault. Method: the 16 seeds after those of `make test`. `METASRV_SIM_SEEDS` raises
+    /// their number.
     #[test]
-    fn fresh_seeds_hold() {
+    fn further_seeds_hold() {
         let seeds = std::env::var("METASRV_SIM_SEEDS").unwrap_or_else(|_| "16".to_owned());
-        let (output, said) = sim(&["--seeds", &seeds, "--short"]);
+        let (output, said) = sim(&["--from", "7", "--seeds", &seeds, "--short"]);
         println!("{said}");
         assert!(output.status.success(), "{said}");
-        assert!(said.starts_with(&format!("seeds {} to ", metasrv_sim::seeds::source_hash().unwrap())));
+        assert!(said.starts_with("seeds 7 to "));
         assert!(said.contains("this batch must include every kind of fault"), "{said}");
     }
+}
+
+mod planted {
+    use metasrv_sim::plant::Plant;
+
+    use super::sim;
 
     /// Goal: a failed batch names the violated invariant, and the command that repeats the run. Method: an etcd that ignores
     /// the leader's fence lets an old leader write after a new one.

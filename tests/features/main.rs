@@ -1,6 +1,6 @@
-//! Has no code. Depends on the packages that `make test` leaves out.
+//! Has no code. The package's dependencies enable every feature of the workspace's test build.
 //!
-//! Cargo enables the features that any selected package needs, even if it builds nothing of that package. `make test` selects this
-//! one, so it compiles the dependencies with the features of the whole workspace, and `make test-all` can reuse them.
+//! Cargo enables the features that any selected package needs, even if it builds nothing of that package. `make test` and
+//! `make check` select this one, so they share their compiled dependencies with `cargo test --workspace`.
 
 fn main() {}

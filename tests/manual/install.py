@@ -1,13 +1,12 @@
 #!/usr/bin/env python3
 """Runs the README's installation without a clone, and then a playground of the installed programs.
 
-    python3 tests/manual/install.py [--build-only]
+    python3 tests/manual/install.py
 
 Needs root and apt-get, because the README's block installs packages. The block gets this repository as a local git
 URL, so it does not see uncommitted changes. It makes debug builds, which compile several times faster.
 """
 
-import argparse
 import os
 import shutil
 import subprocess
@@ -40,9 +39,6 @@ def seed_target() -> None:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description="Tests the README's installation without a clone.")
-    parser.add_argument("--build-only", action="store_true", help="only fill Cargo's cache for a later run")
-    build_only = parser.parse_args().build_only
     [block] = [block for block in read_blocks("README.md") if "--git" in block.text]
     seed_target()
     # The directory is outside the clone, whose .cargo/config.toml would supply a replacement for protoc.
@@ -56,10 +52,9 @@ def main() -> int:
             "PATH": f"{directory}/bin:{os.environ['PATH']}",
         }
         subprocess.run(["bash", "-ec", PRELUDE + block.text], cwd=directory, env=environment, check=True)
-        if build_only:
-            return 0
         installed = {program.name for program in Path(directory, "bin").iterdir()}
         assert installed == set(block.options["binaries"].split(",")), installed
+        subprocess.run(["sh", ROOT / "tools/check-shipped.sh", *Path(directory, "bin").iterdir()], check=True)
         playground = ["metasrv", "playground", "--embedded", "--for", "10s"]
         output = subprocess.check_output(
             playground, cwd=directory, env=environment, stdin=subprocess.DEVNULL, text=True

@@ -122,7 +122,7 @@ impl Identity {
             cluster_id: 0,
             node_id,
             addr: closed_addr(node_id),
-            node_epoch: metasrv::clock::wall_clock_ms(),
+            node_epoch: metasrv_base::clock::wall_clock_ms(),
             nonce: rand::random::<u64>().max(1),
             dialect: Dialect::Extended,
         }

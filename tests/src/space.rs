@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use metasrv::etcd::store::EtcdStore;
-use metasrv::store::{Change, Store as _, StoreError, Txn};
+use metasrv_store::etcd::store::EtcdStore;
+use metasrv_store::store::{Change, Store as _, StoreError, Txn};
 use serde_json::{Value, json};
 
 use crate::etcd::Etcd;

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use metasrv::clock::SystemClock;
+use metasrv_base::clock::SystemClock;
 use metasrv_core::time::{BootTime, Clock as _};
 
 /// Time between two looks at a condition.

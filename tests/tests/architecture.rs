@@ -149,117 +149,49 @@ const SERVER_CRATES: [(&str, &str); 10] = [
     ("metasrv-server", "control leader console report store base"),
     ("metasrv-playground", "console report base client"),
     ("metasrv-ctl", "playground console report store base client"),
-    ("metasrv", "ctl playground server console report control leader store base"),
+    ("metasrv", "ctl playground server store base"),
 ];
 
-/// Returns the workspace crates that each crate outside the server may use.
-fn allowed_dependencies() -> BTreeMap<&'static str, &'static [&'static str]> {
-    BTreeMap::from([
-        ("metasrv-proto", &[][..]),
-        ("metasrv-core", &[]),
-        ("metasrv-tls", &[]),
-        ("metasrv-trace", &[]),
-        ("metasrv-settings", &[]),
-        ("metasrv-client", &["metasrv-proto", "metasrv-core", "metasrv-tls", "metasrv-trace"]),
-        (
-            "datanode",
-            &["metasrv-proto", "metasrv-core", "metasrv-client", "metasrv-trace", "metasrv-settings"],
-        ),
-        ("datanode-postgres", &["metasrv-tls", "datanode"]),
-        ("datanode-object", &["metasrv-proto", "metasrv-core", "datanode"]),
-        (
-            "datanode-reference",
-            &[
-                "datanode-object",
-                "metasrv-proto",
-                "metasrv-core",
-                "metasrv-client",
-                "metasrv-tls",
-                "metasrv-trace",
-                "metasrv-settings",
-                "datanode",
-            ],
-        ),
-        ("metasrv-fakes", &["metasrv-proto"]),
-        ("metasrv-features", &["metasrv-bench", "metasrv-chaos"]),
-        (
-            "metasrv-tests",
-            &[
-                "metasrv-proto",
-                "metasrv-core",
-                "metasrv-client",
-                "metasrv-tls",
-                "metasrv-settings",
-                "metasrv-base",
-                "metasrv-console",
-                "metasrv-report",
-                "metasrv",
-                "datanode",
-                "datanode-object",
-                "datanode-postgres",
-                "datanode-reference",
-                "metasrv-sim",
-            ],
-        ),
-        (
-            "metasrv-sim",
-            &[
-                "metasrv-proto",
-                "metasrv-core",
-                "metasrv-client",
-                "metasrv-tls",
-                "metasrv",
-                "datanode",
-                "datanode-object",
-                "datanode-reference",
-            ][..],
-        ),
-        (
-            "metasrv-bench",
-            &[
-                "metasrv-tests",
-                "metasrv-proto",
-                "metasrv-core",
-                "metasrv-client",
-                "metasrv-tls",
-                "metasrv",
-                "datanode",
-                "datanode-object",
-                "datanode-postgres",
-            ],
-        ),
-        (
-            "metasrv-chaos",
-            &[
-                "metasrv-tests",
-                "metasrv-proto",
-                "metasrv-core",
-                "metasrv-client",
-                "metasrv",
-                "datanode",
-                "datanode-postgres",
-            ],
-        ),
-        ("accounts", &["datanode", "datanode-postgres"]),
-        ("embed", &["datanode"]),
-        ("queue", &["datanode", "embed"]),
-        ("metasrv-core-proof", &[]),
-        ("metasrv-proof", &["metasrv-core-proof"]),
-    ])
-}
+/// The crates outside the server, and the workspace crates that each may use. The prefix `metasrv-` is omitted.
+///
+/// The simulation and the system tests do not use `metasrv`, so an edit in a command-line crate does not recompile them.
+const OTHER_CRATES: [(&str, &str); 21] = [
+    ("metasrv-proto", ""),
+    ("metasrv-core", ""),
+    ("metasrv-tls", ""),
+    ("metasrv-trace", ""),
+    ("metasrv-settings", ""),
+    ("metasrv-client", "proto core tls trace"),
+    ("datanode", "proto core client trace settings"),
+    ("datanode-postgres", "tls datanode"),
+    ("datanode-object", "proto core datanode"),
+    ("datanode-reference", "proto core client tls trace settings datanode datanode-object"),
+    ("metasrv-fakes", "proto"),
+    ("metasrv-features", "core leader metasrv datanode datanode-reference bench chaos proof sim"),
+    (
+        "metasrv-tests",
+        "proto core client tls settings base store leader console report datanode datanode-object datanode-postgres sim",
+    ),
+    ("metasrv-sim", "proto core client tls base store server datanode datanode-object datanode-reference"),
+    (
+        "metasrv-bench",
+        "tests proto core client tls base store server metasrv datanode datanode-object datanode-postgres",
+    ),
+    ("metasrv-chaos", "tests proto core client store datanode datanode-postgres"),
+    ("accounts", "datanode datanode-postgres"),
+    ("embed", "datanode"),
+    ("queue", "datanode embed"),
+    ("metasrv-core-proof", ""),
+    ("metasrv-proof", "core-proof"),
+];
 
 /// Goal: the direction of dependencies between the crates.
 #[test]
 fn crates_depend_in_one_direction() {
-    let allowed = allowed_dependencies();
-    let mut allowed: BTreeMap<String, Vec<String>> = allowed
-        .into_iter()
-        .map(|(package, uses)| (package.to_owned(), uses.iter().map(ToString::to_string).collect()))
-        .collect();
-    allowed.extend(SERVER_CRATES.map(|(package, uses)| {
-        let uses = ["core", "proto", "tls", "trace", "settings"].into_iter().chain(uses.split_whitespace());
-        (package.to_owned(), uses.map(|name| format!("metasrv-{name}")).collect())
-    }));
+    let mut allowed = BTreeMap::from(OTHER_CRATES.map(|(package, uses)| (package, uses.to_owned())));
+    allowed.extend(
+        SERVER_CRATES.map(|(package, uses)| (package, format!("core proto tls trace settings {uses}"))),
+    );
     let mut violations = Vec::new();
     for kind in [Kind::Normal, Kind::Build, Kind::Dev] {
         let is_dev = matches!(kind, Kind::Dev);
@@ -271,7 +203,8 @@ fn crates_depend_in_one_direction() {
                 continue;
             };
             for used in uses.iter().filter(|used| ours.contains(used)) {
-                if !(allowed.contains(used) || is_dev && used == "metasrv-fakes") {
+                let name = used.trim_start_matches("metasrv-");
+                if !(allowed.split(' ').any(|it| it == name) || is_dev && used == "metasrv-fakes") {
                     violations.push(format!("{package} -> {used}"));
                 }
             }
@@ -285,25 +218,59 @@ fn crates_depend_in_one_direction() {
     );
 }
 
-/// Goal: `make test` builds every test that its filter admits, and dependencies that `make test-all` can reuse.
+/// Returns the lines that a shell script prints at the top of the repository.
+fn lines(script: &str) -> BTreeSet<String> {
+    let output = Command::new("sh").args(["-c", script]).current_dir(top()).output().expect("sh runs");
+    assert!(!output.stdout.is_empty(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).lines().map(|line| line.replace(" (*)", "")).collect()
+}
+
+/// Returns each package of a build with its features.
+fn features(selection: &str) -> BTreeSet<String> {
+    lines(&format!("{} tree --offline --prefix none -f '{{lib}} {{f}}' {selection}", env!("CARGO")))
+}
+
+/// Goal: `make test` builds every test that its filter admits. It and `make check` build dependencies that `make test-all` can reuse.
 #[test]
 fn the_quick_tier_builds_a_part_of_the_whole() {
-    let lines = |script: &str| -> BTreeSet<String> {
-        let output = Command::new("sh").args(["-c", script]).current_dir(top()).output().expect("sh runs");
-        assert!(!output.stdout.is_empty(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8_lossy(&output.stdout).lines().map(|line| line.replace(" (*)", "")).collect()
-    };
     assert_eq!(
         lines(r"sed -n 's/^mod \(.*\);/\1/p' tests/tests/system_quick.rs"),
         lines(r"grep -m1 'binary(/^system/)' .config/nextest.toml | sed 's/.*(//; s/).*//' | tr '|' '\n'"),
     );
-    let tree =
-        |packages: &str| lines(&format!("$CARGO tree --offline --prefix none -f '{{p}} {{f}}' {packages}"));
-    let quick = tree("$(sh tools/run-tests.sh --targets | sed 's/ --lib.*//')");
-    report(
-        quick.difference(&tree("--workspace")).cloned().collect(),
-        "these have fewer features in `make test`, so they are compiled twice. Enable the rest in tests/features/Cargo.toml:",
-    );
+    let quick = "$(sh tools/run-tests.sh --targets | sed 's/ --lib.*//')";
+    // `cargo tree` prints a build dependency only once if a test uses it too, so the second comparison leaves those out.
+    for (selection, whole) in
+        [(quick, "--workspace"), ("-p metasrv-features -e no-build", "--workspace -e no-build")]
+    {
+        report(
+            features(selection).difference(&features(whole)).cloned().collect(),
+            "these have fewer features in `make test` or `make check`, so they are compiled twice. Enable the rest in \
+             tests/features/Cargo.toml:",
+        );
+    }
+}
+
+/// Goal: no installed or packaged program can disable a safety rule. Method: list the features of a build without tests. The
+/// test build is the control, also for the script with which `make package` and `make test-install` check their programs.
+#[test]
+fn only_a_test_build_can_disable_a_rule() {
+    let with = |selection: &str, feature: &str| -> Vec<String> {
+        let has_it = |line: &String| line.contains(feature) && !line.starts_with("metasrv_core_proof ");
+        features(selection).into_iter().filter(has_it).collect()
+    };
+    for feature in ["mutations", "failpoints"] {
+        assert!(!with("--workspace", feature).is_empty(), "the test build lacks {feature}");
+        // Fewer packages never have more features.
+        let shipped = "--workspace --edges no-dev --features metasrv/otlp,datanode-reference/otlp";
+        report(with(shipped, feature), "a shipped program has a feature that is only for tests:");
+    }
+    for (program, switches) in [("metasrv", 2), ("datanode", 3)] {
+        let mut script = Command::new("sh");
+        script.arg(top().join("tools/check-shipped.sh")).arg(metasrv_tests::binaries::binary(program));
+        let output = script.output().expect("sh runs");
+        let found = String::from_utf8_lossy(&output.stderr).matches("is a test build").count();
+        assert!(!output.status.success() && found == switches, "{output:?}");
+    }
 }
 
 /// Goal: etcd can be replaced, and what we learned about it stands in one place.

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use metasrv::etcd::store::EtcdStore;
-use metasrv::store::{Change, Store as _, StoreError, Txn};
+use metasrv_store::etcd::store::EtcdStore;
+use metasrv_store::store::{Change, Store as _, StoreError, Txn};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::machine;

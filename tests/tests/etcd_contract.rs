@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use metasrv::store::{Change, Store as _, Txn};
+use metasrv_store::store::{Change, Store as _, Txn};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::fleet::Fleet;
 use metasrv_tests::space;

@@ -7,15 +7,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use metasrv::clock::SystemClock;
-use metasrv::etcd::election::{EtcdElection, KeepAliveResult, RevokeResult};
-use metasrv::etcd::store::EtcdStore;
-use metasrv::etcd::watch::EtcdSource;
-use metasrv::store::reflector::Event;
-use metasrv::store::reflector::{ReflectorSource as _, Watch, WatchEnd};
-use metasrv::store::{Change, Compare, Outcome, Store as _, StoreError, Txn};
+use metasrv_base::clock::SystemClock;
 use metasrv_core::time::Clock as _;
 use metasrv_sim::etcd::served::Served;
+use metasrv_store::etcd::election::{EtcdElection, KeepAliveResult, RevokeResult};
+use metasrv_store::etcd::store::EtcdStore;
+use metasrv_store::etcd::watch::EtcdSource;
+use metasrv_store::store::reflector::Event;
+use metasrv_store::store::reflector::{ReflectorSource as _, Watch, WatchEnd};
+use metasrv_store::store::{Change, Compare, Outcome, Store as _, StoreError, Txn};
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::machine;
 use metasrv_tests::place::Place;

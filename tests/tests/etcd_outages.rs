@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use metasrv::etcd::store::EtcdStore;
-use metasrv::store::{Change, Store as _, Txn};
 use metasrv_proto::admin::{CreateRegionsRequest, ListMembersRequest};
 use metasrv_proto::code;
+use metasrv_store::etcd::store::EtcdStore;
+use metasrv_store::store::{Change, Store as _, Txn};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::etcd::QUICK_ELECTIONS;
 use metasrv_tests::fleet::Fleet;

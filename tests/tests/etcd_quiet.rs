@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use metasrv::etcd::election::{EtcdElection, KeepAliveResult};
-use metasrv::etcd::store::EtcdStore;
-use metasrv::store::{Change, Store as _, Txn};
+use metasrv_store::etcd::election::{EtcdElection, KeepAliveResult};
+use metasrv_store::etcd::store::EtcdStore;
+use metasrv_store::store::{Change, Store as _, Txn};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::machine;

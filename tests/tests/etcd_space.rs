@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use metasrv::etcd::store::EtcdStore;
-use metasrv::store::{Record, Store as _};
 use metasrv_proto::admin::{CandidateRecord, CreateRegionsRequest, Region};
+use metasrv_store::etcd::store::EtcdStore;
+use metasrv_store::store::{Record, Store as _};
 use metasrv_tests::cluster::{Cluster, Leadership};
 use metasrv_tests::fleet::Fleet;
 use metasrv_tests::node::{FakeNode, Identity};

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use metasrv::schema::keys::Keys;
-use metasrv::schema::record::{decode, decode_route};
-use metasrv::store::Store as _;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId};
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{FencingRequest, GetRequest, NodeLeaseRecord, PutRequest};
+use metasrv_store::schema::keys::Keys;
+use metasrv_store::schema::record::{decode, decode_route};
+use metasrv_store::store::Store as _;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::fleet::Fleet;
 use metasrv_tests::metactl;

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use metasrv::schema::keys::Keys;
-use metasrv::store::{Record, Store as _};
 use metasrv_client::MetaClient;
 use metasrv_proto::admin::{GetRequest, ListEventsRequest, Region};
+use metasrv_store::schema::keys::Keys;
+use metasrv_store::store::{Record, Store as _};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::copies::{datanode_status, probe_health, wait_until_warm};
 use metasrv_tests::object::client::{Keyspace, Writers};

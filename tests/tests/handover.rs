@@ -4,15 +4,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use metasrv::etcd::election::{EtcdElection, RevokeResult};
-use metasrv::etcd::store::EtcdStore;
-use metasrv::leader::{NextTerm, Resignation, SuccessionError, resign};
-use metasrv::schema::keys::Keys;
-use metasrv::schema::record;
-use metasrv::store::{Change, Outcome, Record, Store as _, StoreError, Txn};
 use metasrv_core::handover::NoSuccessorReason;
 use metasrv_core::id::{Fence, Term};
+use metasrv_leader::{NextTerm, Resignation, SuccessionError, resign};
 use metasrv_proto::admin::{CandidateRecord, TermRecord, TransferLeadershipRequest};
+use metasrv_store::etcd::election::{EtcdElection, RevokeResult};
+use metasrv_store::etcd::store::EtcdStore;
+use metasrv_store::schema::keys::Keys;
+use metasrv_store::schema::record;
+use metasrv_store::store::{Change, Outcome, Record, Store as _, StoreError, Txn};
 use metasrv_tests::cluster::{Cluster, Leadership};
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::fleet::Fleet;

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use metasrv::schema::keys::Keys;
-use metasrv::store::Store as _;
 use metasrv_client::{CallError, ClientError, MetaClient, MetaClientConfig, Role, Router};
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{CreateKeyspaceRequest, GetRequest, PutRequest, SplitRequest};
+use metasrv_store::schema::keys::Keys;
+use metasrv_store::store::Store as _;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::metactl;
 use metasrv_tests::replica::channel;

@@ -4,20 +4,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use metasrv::clock::SystemClock;
-use metasrv::etcd::store::EtcdStore;
-use metasrv::etcd::watch::EtcdSource;
-use metasrv::metrics::Metrics;
-use metasrv::mirror::state::MirroredState;
-use metasrv::mirror::{Mirror, follow};
-use metasrv::schema::keys::Keys;
-use metasrv::schema::record::encode;
-use metasrv::store::reflector::{Event, ReflectorSource as _, WatchEnd};
-use metasrv::store::{Change, Outcome, Store as _, Txn};
+use metasrv_base::clock::SystemClock;
+use metasrv_base::metrics::Metrics;
 use metasrv_core::id::RegionId;
 use metasrv_proto::admin::{
     FollowerView, GetStatusRequest, ListNodesRequest, ListRegionsRequest, Node, Region, RouteRecord,
 };
+use metasrv_store::etcd::store::EtcdStore;
+use metasrv_store::etcd::watch::EtcdSource;
+use metasrv_store::mirror::state::MirroredState;
+use metasrv_store::mirror::{Mirror, follow};
+use metasrv_store::schema::keys::Keys;
+use metasrv_store::schema::record::encode;
+use metasrv_store::store::reflector::{Event, ReflectorSource as _, WatchEnd};
+use metasrv_store::store::{Change, Outcome, Store as _, Txn};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::fleet::Fleet;
@@ -212,7 +212,7 @@ struct Mirrored {
     metrics: Arc<Metrics>,
     store: EtcdStore,
     keys: Keys,
-    _leader: watch::Sender<Option<Arc<metasrv::leader::Leader>>>,
+    _leader: watch::Sender<Option<Arc<metasrv_leader::Leader>>>,
     running: tokio::task::JoinHandle<()>,
 }
 

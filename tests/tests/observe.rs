@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 use std::time::Duration;
 
-use metasrv::conditions::{Kind, Severity};
-use metasrv::metrics::FAMILIES;
+use metasrv_base::conditions::{Kind, Severity};
+use metasrv_base::metrics::FAMILIES;
 use metasrv_tests::binaries::binary;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::manifests::object::{list, of_kind, text};

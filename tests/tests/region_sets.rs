@@ -3,14 +3,14 @@
 // A test fails by panicking.
 use std::time::Duration;
 
-use metasrv::schema::keys::Keys;
-use metasrv::schema::record;
-use metasrv::store::{Change, Store as _, Txn};
 use metasrv_core::digest::Digest;
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::procedure::instruction::{HeldAs, OpenRegion};
 use metasrv_proto::admin::{Capability, RegionSet, RenewedSet, RouteRecord};
 use metasrv_proto::meta::{HeartbeatRequest, HeartbeatResponse};
+use metasrv_store::schema::keys::Keys;
+use metasrv_store::schema::record;
+use metasrv_store::store::{Change, Store as _, Txn};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::node::{FakeNode, Identity};
 use metasrv_tests::space;

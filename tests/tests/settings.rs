@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use metasrv::config::setting::{PROGRAM, SETTINGS};
+use metasrv_base::config::setting::{PROGRAM, SETTINGS};
 use metasrv_tests::binaries::binary;
 use serde_json::Value;
 
@@ -100,7 +100,7 @@ fn false_is_accepted_wherever_off_is() {
 /// given, as in CI. A debug build that was given none shows none.
 #[test]
 fn every_program_shows_its_commit() {
-    let suffix = option_env!("GIT_COMMIT").and_then(|commit| Some(format!(" ({})", commit.get(..7)?)));
+    let suffix = std::env::var("GIT_COMMIT").ok().and_then(|commit| Some(format!(" ({})", commit.get(..7)?)));
     for program in ["metasrv", "metactl", "datanode"] {
         let (_, version, _) = run(program, &["--version"], &[]);
         assert_eq!(
@@ -122,8 +122,8 @@ fn only_a_release_build_asks_the_repository() {
     stdout(Command::new("rustc").args(["--edition=2024", "build.rs", "-o"]).arg(&script));
     // Sources without a repository have no commit.
     let head = stdout(Command::new("git").args(["rev-parse", "HEAD"]));
-    for (profile, commit) in [("release", head.get(..7).unwrap_or("")), ("debug", "")] {
-        let printed = stdout(Command::new(&script).env("PROFILE", profile).env_remove("GIT_COMMIT"));
+    for (profile, commit) in [("release", head.trim()), ("debug", "")] {
+        let printed = stdout(Command::new(&script).env("PROFILE", profile));
         assert!(printed.ends_with(&format!("BUILD_COMMIT={commit}\n")), "{profile}: {printed}");
         assert_eq!(printed.contains("HEAD\n"), !commit.is_empty(), "{profile}: {printed}");
     }

@@ -3,11 +3,11 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use metasrv::schema::keys::Keys;
-use metasrv::store::Store as _;
 use metasrv_client::{MetaClient, MetaClientConfig, Role};
 use metasrv_proto::admin::PutRequest;
 use metasrv_proto::admin::key_value_client::KeyValueClient;
+use metasrv_store::schema::keys::Keys;
+use metasrv_store::store::Store as _;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::metactl;
 use metasrv_tests::replica::channel;

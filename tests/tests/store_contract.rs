@@ -10,12 +10,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use metasrv::etcd::election::{EtcdElection, RevokeResult};
-use metasrv::etcd::store::EtcdStore;
-use metasrv::store::embedded::EmbeddedStore;
-use metasrv::store::memory::MemoryStore;
-use metasrv::store::{Change, Compare, Outcome, Page, Record, Store, StoreError, Txn};
 use metasrv_sim::etcd::served::Served;
+use metasrv_store::etcd::election::{EtcdElection, RevokeResult};
+use metasrv_store::etcd::store::EtcdStore;
+use metasrv_store::store::embedded::EmbeddedStore;
+use metasrv_store::store::memory::MemoryStore;
+use metasrv_store::store::{Change, Compare, Outcome, Page, Record, Store, StoreError, Txn};
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::http;
 use metasrv_tests::machine;

@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use metasrv::etcd::store::EtcdStore;
-use metasrv::store::Store as _;
 use metasrv_proto::admin::{TransferLeadershipRequest, instruction};
 use metasrv_proto::meta::{HeartbeatResponse, MailboxMessage, mailbox_message};
 use metasrv_proto::{code, meta};
+use metasrv_store::etcd::store::EtcdStore;
+use metasrv_store::store::Store as _;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::node::{FakeNode, HeartbeatStream, Identity, error_code};
 use metasrv_tests::replica::channel;

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use metasrv::etcd::store::EtcdStore;
-use metasrv::schema::keys::Keys;
-use metasrv::schema::record;
-use metasrv::store::{Change, MAX_CHANGES, Store as _, Txn};
 use metasrv_core::id::Term;
 use metasrv_proto::admin::TermRecord;
 use metasrv_proto::meta::{AskLeaderRequest, RequestHeader};
+use metasrv_store::etcd::store::EtcdStore;
+use metasrv_store::schema::keys::Keys;
+use metasrv_store::schema::record;
+use metasrv_store::store::{Change, MAX_CHANGES, Store as _, Txn};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::node::{FakeNode, Identity};
 use metasrv_tests::upgrade::newer::beside_older;

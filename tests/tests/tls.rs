@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use metasrv::certificates::{Authority, CertificateSpec};
+use metasrv_base::certificates::{Authority, CertificateSpec};
 use metasrv_proto::admin::supervisor_client::SupervisorClient;
 use metasrv_proto::admin::{CertifyEndRequest, certify_end_request::How};
 use metasrv_proto::meta::{HeartbeatRequest, Peer, RequestHeader, Role};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use metasrv::peer::PeerConnector;
+use metasrv_base::peer::PeerConnector;
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{DatanodeStatusRequest, PutRequest};
 use metasrv_tests::binaries::binary;

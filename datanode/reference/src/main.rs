@@ -4,6 +4,6 @@
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
-    metasrv_settings::build::set_commit(env!("BUILD_COMMIT"));
+    metasrv_settings::build::set_commit(option_env!("GIT_COMMIT"), env!("BUILD_COMMIT"));
     datanode_reference::main()
 }

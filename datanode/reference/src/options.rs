@@ -35,7 +35,8 @@ pub struct Options {
     #[command(flatten)]
     flags: RunFlags,
     /// Keep writing after the lease has ended, ignoring fencing; for tests that must detect this
-    #[arg(long, hide = true)]
+    #[cfg_attr(feature = "failpoints", arg(long, hide = true))]
+    #[cfg_attr(not(feature = "failpoints"), arg(skip))]
     write_without_right: bool,
     /// Set a failpoint, in the syntax of the `fail` crate: put=1*sleep(1000)
     #[cfg(feature = "failpoints")]

@@ -14,7 +14,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, We
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use metasrv_core::guard::{Rule, carried};
+use metasrv_core::guard::Rule;
+use metasrv_core::guard::switch::carried;
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::time::{BootTime, Clock};
 use metasrv_proto::admin::KeyRange;

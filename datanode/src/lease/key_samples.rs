@@ -7,7 +7,8 @@ use std::borrow::Cow;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use metasrv_core::guard::{Rule, holds};
+use metasrv_core::guard::Rule;
+use metasrv_core::guard::switch::holds;
 use metasrv_proto::admin::{KeyRange, SampledKey};
 
 use crate::halves::Halves;

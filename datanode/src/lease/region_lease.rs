@@ -4,7 +4,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use metasrv_core::guard::{Rule, carried, holds};
+use metasrv_core::guard::Rule;
+use metasrv_core::guard::switch::{carried, holds};
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::lease::RegionLease;
 use metasrv_core::procedure::instruction::{HeldAs, OpenRegion};

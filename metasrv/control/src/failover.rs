@@ -23,7 +23,8 @@ use metasrv_core::failover::{
 use metasrv_core::failover_brake::BrakeDecision;
 use metasrv_core::follower::FollowerState;
 use metasrv_core::grant::Reported;
-use metasrv_core::guard::{Rule, carried};
+use metasrv_core::guard::Rule;
+use metasrv_core::guard::switch::carried;
 use metasrv_core::id::{ClusterId, Incarnation, NodeId, NodeKey, RegionId};
 use metasrv_core::impairment::Fitness;
 use metasrv_core::placement::Group;

@@ -22,7 +22,8 @@
 
 use std::time::Duration;
 
-use crate::guard::{Rule, carried};
+use crate::guard::Rule;
+use crate::guard::switch::carried;
 use crate::time::BootTime;
 use crate::udp_renewal::{DatagramTimer, SilenceAction};
 

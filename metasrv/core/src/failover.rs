@@ -26,7 +26,8 @@ pub use plan::{
     plan_with_followers,
 };
 
-use crate::guard::{Rule, carried, holds};
+use crate::guard::Rule;
+use crate::guard::switch::{carried, holds};
 use crate::id::{Epoch, Incarnation, RegionId};
 use crate::time::BootTime;
 

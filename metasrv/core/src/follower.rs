@@ -12,7 +12,8 @@ pub use successors::Successors;
 use std::time::Duration;
 
 use crate::digest::mix64;
-use crate::guard::{Rule, carried, holds};
+use crate::guard::Rule;
+use crate::guard::switch::{carried, holds};
 use crate::id::{Epoch, RegionId};
 use crate::time::BootTime;
 

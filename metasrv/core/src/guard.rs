@@ -3,7 +3,7 @@
 //!
 //! With the `mutations` feature, rules can be disabled one at a time. The model checker (`proof/`, which
 //! recompiles these sources), the simulator (`sim/`, built with its own `mutations` feature) or a test must
-//! then detect a violation. Production builds lack the feature, so [`holds`] and [`carried`] return their
+//! then detect a violation. Production builds lack the feature, so the markers in `switch` return their
 //! argument at no cost.
 //!
 //! A rule names a single check in the code. If two checks prevent the same fault, removing either alone is
@@ -201,11 +201,10 @@ impl Safeguard {
 /// Returns whether the code that implements a rule should run. Always true without the `mutations` feature.
 #[inline(always)]
 pub fn enabled(rule: Rule) -> bool {
-    carried(rule, true, || false)
+    switch::carried(rule, true, || false)
 }
 
 /// Marks a condition that a safety rule requires, and returns the condition unchanged.
-#[cfg(not(feature = "mutations"))]
 #[inline(always)]
 pub const fn holds(_rule: Rule, holds: bool) -> bool {
     holds
@@ -213,7 +212,6 @@ pub const fn holds(_rule: Rule, holds: bool) -> bool {
 
 /// Marks a value that a safety rule determines, and returns the value unchanged. `_without` computes the
 /// value that mutation testing uses when the rule is disabled.
-#[cfg(not(feature = "mutations"))]
 #[inline(always)]
 pub fn carried<T>(_rule: Rule, value: T, _without: impl FnOnce() -> T) -> T {
     value
@@ -221,14 +219,23 @@ pub fn carried<T>(_rule: Rule, value: T, _without: impl FnOnce() -> T) -> T {
 
 /// Returns the clock drift bound ρ, in percent, unchanged. The model checker overrides it with a larger
 /// value, because its time advances in coarse ticks.
-#[cfg(not(feature = "mutations"))]
 #[inline(always)]
 pub const fn drift_percent(percent: u32) -> u32 {
     percent
 }
 
+/// The markers that this workspace calls, and that the `mutations` feature replaces. The functions of the same names in the
+/// parent module keep their released signatures in every build, so they cannot disable a rule.
+#[doc(hidden)]
+pub mod switch {
+    #[cfg(feature = "mutations")]
+    pub use super::removed::{carried, drift_percent, holds};
+    #[cfg(not(feature = "mutations"))]
+    pub use super::{carried, drift_percent, holds};
+}
+
 #[cfg(feature = "mutations")]
-pub use removed::{carried, drift_percent, exercised, holds, remove, remove_safeguard, set_drift_percent};
+pub use removed::{exercised, remove, remove_safeguard, set_drift_percent};
 
 /// Disables rules for the whole process: the one passed to [`remove`], or else those in the comma-separated
 /// `METASRV_WITHOUT` environment variable.

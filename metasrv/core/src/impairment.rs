@@ -14,7 +14,8 @@ use std::time::Duration;
 
 pub use guards::{Decision, Guards, Hold, Member, Outage};
 
-use crate::guard::{Rule, Safeguard, holds};
+use crate::guard::switch::holds;
+use crate::guard::{Rule, Safeguard};
 use crate::placement::Exclusion;
 use crate::time::BootTime;
 

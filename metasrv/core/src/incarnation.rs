@@ -7,7 +7,8 @@
 
 use std::time::Duration;
 
-use crate::guard::{Rule, carried, holds};
+use crate::guard::Rule;
+use crate::guard::switch::{carried, holds};
 use crate::id::Incarnation;
 use crate::time::BootTime;
 

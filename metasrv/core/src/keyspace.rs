@@ -6,7 +6,8 @@
 
 use std::fmt;
 
-use crate::guard::{Rule, carried};
+use crate::guard::Rule;
+use crate::guard::switch::carried;
 use crate::id::Epoch;
 
 /// Maximum length of a region's boundary key, in bytes.

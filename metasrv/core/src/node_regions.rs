@@ -40,7 +40,8 @@ use std::ops::Deref;
 
 use crate::digest::Digest;
 use crate::grant::{Decision, Reported, decide};
-use crate::guard::{Rule, Safeguard, carried, holds};
+use crate::guard::switch::{carried, holds};
+use crate::guard::{Rule, Safeguard};
 use crate::id::{Epoch, Incarnation, RegionId};
 use crate::procedure::instruction::{HeldAs, OpenRegion};
 use crate::region_map::RegionMap;

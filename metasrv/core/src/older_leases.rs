@@ -11,7 +11,8 @@
 
 use std::time::Duration;
 
-use crate::guard::{Rule, carried};
+use crate::guard::Rule;
+use crate::guard::switch::carried;
 use crate::id::Term;
 use crate::timing::{self, Timing};
 

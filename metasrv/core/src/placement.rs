@@ -28,7 +28,8 @@ pub use balance::{Limits, Move, rebalance};
 pub use explain::{Explanation, Outcome, Rule, describe_exclusions, explain};
 
 use crate::detector::Health;
-use crate::guard::{self, carried, holds};
+use crate::guard;
+use crate::guard::switch::{carried, holds};
 use crate::id::NodeId;
 use crate::impairment::Fitness;
 

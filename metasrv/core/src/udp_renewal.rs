@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use crate::guard::{Rule, carried, holds};
+use crate::guard::Rule;
+use crate::guard::switch::{carried, holds};
 use crate::id::Incarnation;
 
 /// Returns the interval between UDP renewals: a tenth of the heartbeat interval, but at least 100 ms.

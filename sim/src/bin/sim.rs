@@ -7,7 +7,7 @@ use clap::Parser;
 use metasrv_sim::mutation::{Mutation, first_violation};
 use metasrv_sim::report::{Report, line};
 use metasrv_sim::run::{Look, run};
-use metasrv_sim::seeds::{Ended, Runs, figures, source_hash};
+use metasrv_sim::seeds::{Ended, Runs, figures};
 use tracing::Level;
 
 /// A run allocates and frees many small messages. This allocator saves a tenth of its time.
@@ -32,7 +32,7 @@ struct Arguments {
     /// Number of seeds; with --mutations: the most seeds that one mutation may need
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..))]
     seeds: u64,
-    /// The first seed [default: a hash of the sources; with --mutations: 1]
+    /// The first seed [default: a random one; with --mutations: 1]
     #[arg(long)]
     from: Option<u64>,
     /// Number of seeds that run at the same time
@@ -117,7 +117,7 @@ impl Arguments {
 #[allow(clippy::disallowed_methods)]
 fn many(arguments: &Arguments) -> Result<bool, String> {
     let began = Instant::now();
-    let first = arguments.from.map_or_else(source_hash, Ok)?;
+    let first = arguments.from.unwrap_or_else(|| rand::random::<u32>().into());
     println!("seeds {first} to {}", first + arguments.seeds - 1);
     let (mut report, mut unread) = (Report::default(), None);
     let runs = arguments.runs(arguments.without)?;

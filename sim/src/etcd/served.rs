@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use metasrv::clock::SystemClock;
+use metasrv_base::clock::SystemClock;
 use metasrv_core::time::Clock as _;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;

@@ -8,8 +8,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use metasrv::config::Config;
-use metasrv::faults::Faults;
+use metasrv_base::config::Config;
+use metasrv_base::faults::Faults;
 use metasrv_core::timing::Timing;
 use metasrv_proto::admin::RouteRecord;
 use tokio::sync::watch;

@@ -3,18 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use metasrv::etcd::connection::Members;
-use metasrv::etcd::store::EtcdStore;
-use metasrv::schema::keys::Keys;
-use metasrv::snapshot::restore::{Guard, Restore};
-use metasrv::snapshot::{Snapshot, file};
-use metasrv::store::{Change, Store as _, Txn};
 use metasrv_client::{ClientError, MetaClient, MetaClientConfig};
 use metasrv_proto::admin::{
     ConfirmRestoreRequest, CreateKeyspaceRequest, FencingRequest, MergeRequest, MigrateRegionRequest,
     RecoverRequest, SplitRequest,
 };
 use metasrv_proto::meta::Role;
+use metasrv_store::etcd::connection::Members;
+use metasrv_store::etcd::store::EtcdStore;
+use metasrv_store::schema::keys::Keys;
+use metasrv_store::snapshot::restore::{Guard, Restore};
+use metasrv_store::snapshot::{Snapshot, file};
+use metasrv_store::store::{Change, Store as _, Txn};
 use metasrv_tls::Dialer;
 
 use super::cluster::{Cluster, OPERATOR, REPLICA, Step};

@@ -12,7 +12,7 @@ use super::case::{Case, Change, Fault, Fencing};
 use super::mutations;
 use super::process::{NO_OUTCOME, Outcome, run_case};
 use crate::run::PANICKED;
-use crate::seeds::{figures, source_hash};
+use crate::seeds::figures;
 
 /// The beginning of the failure of a case whose fault struck before another operation than planned.
 const NOT_REPEATABLE: &str = "not repeatable";
@@ -28,7 +28,7 @@ struct Arguments {
     /// Run only every Nth of the matching cases
     #[arg(long, default_value_t = NonZeroUsize::MIN, value_name = "N")]
     every: NonZeroUsize,
-    /// With --every: begin at this case, modulo N [default: a hash of the sources]
+    /// With --every: begin at this case, modulo N [default: 0]
     #[arg(long, requires = "every")]
     offset: Option<u64>,
     /// Run one case in this process, and print its trace
@@ -86,7 +86,7 @@ fn run_all(arguments: &Arguments) -> Result<bool, String> {
     let cases = plan(&arguments.only, None)?;
     // With fewer cases than N, the sample must still contain one.
     let step = arguments.every.get().min(cases.len());
-    let offset = if step == 1 { 0 } else { arguments.offset.map_or_else(source_hash, Ok)? % step as u64 };
+    let offset = if step == 1 { 0 } else { arguments.offset.unwrap_or(0) % step as u64 };
     let cases: Vec<Planned> = cases.into_iter().skip(offset as usize).step_by(step).collect();
     if arguments.list {
         cases.iter().for_each(|planned| println!("{} {}", planned.case, planned.place()));

@@ -11,7 +11,7 @@
 use std::io;
 
 use async_trait::async_trait;
-use metasrv::heartbeat::udp_renewal::RenewalSocket;
+use metasrv_server::heartbeat::udp_renewal::RenewalSocket;
 use metasrv_tls::dial::Datagrams;
 use rand::Rng as _;
 use tokio::sync::mpsc;

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use metasrv::etcd::watch::EtcdSource;
-use metasrv::schema::keys::Keys;
-use metasrv::store::reflector::{Event, ReflectorSource as _, WatchEnd};
 use metasrv_proto::admin::{GetBalanceRequest, SetBalanceRequest, SetMaintenanceRequest};
+use metasrv_store::etcd::watch::EtcdSource;
+use metasrv_store::schema::keys::Keys;
+use metasrv_store::store::reflector::{Event, ReflectorSource as _, WatchEnd};
 use tokio::task::JoinSet;
 
 use super::crowd::{Crowd, Tempo};

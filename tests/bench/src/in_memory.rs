@@ -4,11 +4,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use metasrv::schema::keys::Keys;
-use metasrv::server::StoreWrapper;
-use metasrv::store::reflector::{ReflectorSource, Watch};
-use metasrv::store::{ListPosition, Outcome, Page, PageVisitor, Record, Store, StoreError, Txn};
 use metasrv_core::id::RegionId;
+use metasrv_server::server::StoreWrapper;
+use metasrv_store::schema::keys::Keys;
+use metasrv_store::store::reflector::{ReflectorSource, Watch};
+use metasrv_store::store::{ListPosition, Outcome, Page, PageVisitor, Record, Store, StoreError, Txn};
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::load::replicas::{arguments, replica};
 use metasrv_tests::load::routes::{of_node, route};

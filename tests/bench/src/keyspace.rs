@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use metasrv::store::{Change, Outcome, Store as _, Txn};
+use metasrv_store::store::{Change, Outcome, Store as _, Txn};
 
 use super::{Goal, Size, judge, replicas, routes};
 use metasrv_tests::etcd::Etcd;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use metasrv::schema::keys::Keys;
+use metasrv_store::schema::keys::Keys;
 
 use super::crowd::{Crowd, Tempo};
 use super::echo::{EchoClient, EchoServer};

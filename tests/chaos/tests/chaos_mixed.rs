@@ -309,7 +309,7 @@ async fn a_planted_lost_write_is_found() {
     }
     for storage in ["directory", "s3", "postgres"] {
         let printed = crate::run_quickly(
-            &format!("--fault mixed --only split --plant-lost-write --storage {storage}"),
+            &format!("--fault mixed --seed 1 --only split --plant-lost-write --storage {storage}"),
             1,
         )
         .await;

@@ -128,7 +128,7 @@ impl Datanode {
             digest: Digest::from_regions(regions.clone().map(|region| (RegionId(region), held))),
             turn: regions.start,
             regions,
-            process: (metasrv::clock::wall_clock_ms(), rand::random::<u64>().max(1)),
+            process: (metasrv_base::clock::wall_clock_ms(), rand::random::<u64>().max(1)),
             created: now(),
             term: 0,
             installation: 0,

@@ -4,12 +4,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use metasrv::schema::keys::Keys;
-use metasrv::schema::record;
-use metasrv::store::{Change, MAX_CHANGES, Outcome, Store, StoreError, Txn};
 use metasrv_core::id::RegionId;
 use metasrv_core::keyspace::ranges;
 use metasrv_proto::admin::{CounterRecord, KeyRange, KeyspaceRecord, KeyspaceState, RouteRecord};
+use metasrv_store::schema::keys::Keys;
+use metasrv_store::schema::record;
+use metasrv_store::store::{Change, MAX_CHANGES, Outcome, Store, StoreError, Txn};
 
 use super::node::EPOCH;
 use crate::etcd::Etcd;

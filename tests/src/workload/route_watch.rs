@@ -14,15 +14,15 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use metasrv::etcd::watch::EtcdSource;
-use metasrv::schema::keys::Keys;
-use metasrv::schema::record;
-use metasrv::store::reflector::Event;
-use metasrv::store::reflector::ReflectorSource as _;
 use metasrv_client::{MetaClient, MetaClientConfig, Route, RouteCache, RouteChange, RouteChanges};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::RouteRecord;
 use metasrv_proto::meta::Role;
+use metasrv_store::etcd::watch::EtcdSource;
+use metasrv_store::schema::keys::Keys;
+use metasrv_store::schema::record;
+use metasrv_store::store::reflector::Event;
+use metasrv_store::store::reflector::ReflectorSource as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 

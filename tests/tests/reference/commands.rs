@@ -3,7 +3,7 @@
 pub(super) mod help;
 mod json;
 
-use metasrv::config::setting::SETTINGS;
+use metasrv_base::config::setting::SETTINGS;
 
 use self::help::{Flag, HelpPage, markdown, sentence};
 use super::check_generated;

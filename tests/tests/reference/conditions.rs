@@ -1,6 +1,6 @@
 //! Generates `docs/reference/conditions.md` from the kinds of conditions.
 
-use metasrv::conditions::{Kind, Severity};
+use metasrv_base::conditions::{Kind, Severity};
 
 use super::{check_generated, table};
 

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use metasrv::schema::keys::Keys;
-use metasrv::schema::layout::LAYOUT;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId, Term};
 use metasrv_core::procedure::ProcedureId;
+use metasrv_store::schema::keys::Keys;
+use metasrv_store::schema::layout::LAYOUT;
 
 use super::{check_generated, table, top};
 

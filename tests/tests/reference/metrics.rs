@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use metasrv::metrics::{FAMILIES, Family, Values};
+use metasrv_base::metrics::{FAMILIES, Family, Values};
 use metasrv_tests::cluster::Cluster;
 
 use super::{check_generated, table};

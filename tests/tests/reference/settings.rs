@@ -1,6 +1,6 @@
 //! Generates the table of a replica's settings from `SETTINGS`.
 
-use metasrv::config::setting::SETTINGS;
+use metasrv_base::config::setting::SETTINGS;
 
 use super::check_generated;
 use super::commands::help::Flag;

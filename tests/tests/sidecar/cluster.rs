@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use metasrv::schema::keys::Keys;
-use metasrv::store::Store as _;
 use metasrv_core::automatic_id;
 use metasrv_proto::admin::RegionStorage;
 use metasrv_proto::meta::NodeInfo;
+use metasrv_store::schema::keys::Keys;
+use metasrv_store::store::Store as _;
 use metasrv_tests::binaries::binary;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::http::get;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use metasrv::store::{MAX_BYTES, MAX_CHANGES, MAX_KEY_BYTES, Outcome, Store, StoreError, Txn};
+use metasrv_store::store::{MAX_BYTES, MAX_CHANGES, MAX_KEY_BYTES, Outcome, Store, StoreError, Txn};
 
 use super::{Change, changed_at, created_at, delete, done, list, put, refused, update};
 

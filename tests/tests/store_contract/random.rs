@@ -7,9 +7,9 @@ use metasrv_tests::machine;
 use std::cell::Cell;
 use std::sync::Arc;
 
-use metasrv::store::embedded::EmbeddedStore;
-use metasrv::store::memory::MemoryStore;
-use metasrv::store::{Change, Compare, Outcome, Record, Store, StoreError, Txn};
+use metasrv_store::store::embedded::EmbeddedStore;
+use metasrv_store::store::memory::MemoryStore;
+use metasrv_store::store::{Change, Compare, Outcome, Record, Store, StoreError, Txn};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngSeed, TestRunner};
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-use metasrv::store::{ListPosition, MAX_BYTES, MAX_CHANGES, Store, StoreError, for_each_record};
+use metasrv_store::store::{ListPosition, MAX_BYTES, MAX_CHANGES, Store, StoreError, for_each_record};
 
 use super::{Change, delete, done, list, put};
 

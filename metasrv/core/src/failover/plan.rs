@@ -24,7 +24,8 @@ use super::{Evidence, ExitProof, Proof, Release, ReleaseReason, Tenure, Wait, pr
 use crate::detector::Health;
 use crate::failover_brake::{BrakeDecision, PauseReason};
 use crate::follower::Successors;
-use crate::guard::{Rule, carried};
+use crate::guard::Rule;
+use crate::guard::switch::carried;
 use crate::id::{Epoch, Incarnation, NodeId, RegionId};
 use crate::placement::{Candidate, Group, Needs, Placer, Reach};
 use crate::time::BootTime;

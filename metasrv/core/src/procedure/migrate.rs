@@ -46,7 +46,8 @@ use std::time::Duration;
 
 use super::instruction::{AddressedInstruction, Answer, HeldAs, NodeView, OpenRegion, RegionLeader, Reply};
 use super::{Claim, InFlight, Kind, Procedure, ProcedureId};
-use crate::guard::{Rule, carried, holds};
+use crate::guard::Rule;
+use crate::guard::switch::{carried, holds};
 use crate::id::{Epoch, Incarnation, NodeId, RegionId};
 use crate::time::BootTime;
 

@@ -19,7 +19,8 @@ use std::time::Duration;
 use metasrv_base::faults::Faults;
 use metasrv_control::ActiveLeader;
 use metasrv_core::election::{Attempt, Effect, Election, Event, KeySeen, LeaseId, LeaseSeen, Leave, Vitals};
-use metasrv_core::guard::{Rule, carried};
+use metasrv_core::guard::Rule;
+use metasrv_core::guard::switch::carried;
 use metasrv_core::id::Fence;
 use metasrv_core::time::BootTime;
 use metasrv_leader::{

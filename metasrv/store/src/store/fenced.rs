@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_core::backoff::Backoff;
-use metasrv_core::guard::{Rule, carried};
+use metasrv_core::guard::Rule;
+use metasrv_core::guard::switch::carried;
 use metasrv_core::id::Fence;
 use metasrv_core::lease::LeadershipLease;
 use metasrv_core::time::{BootTime, Clock};

@@ -37,10 +37,10 @@ impl Heartbeat for Echo {
 }
 
 async fn serve(addr: String) -> Result<(), Box<dyn std::error::Error>> {
-    let serve_datagrams = metasrv::heartbeat::udp::bind(addr.parse()?)?;
+    let serve_datagrams = metasrv_server::heartbeat::udp::bind(addr.parse()?)?;
     tokio::spawn(serve_datagrams(Box::new(|bytes, _| bytes.len())));
     let incoming = TcpIncoming::from(TcpListener::bind(addr).await?).with_nodelay(Some(true));
-    let server = metasrv::server::transport().add_service(HeartbeatServer::new(Echo));
+    let server = metasrv_server::server::transport().add_service(HeartbeatServer::new(Echo));
     Ok(server.serve_with_incoming(incoming).await?)
 }
 

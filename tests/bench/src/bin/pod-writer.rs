@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use metasrv::peer::PeerConnector;
+use metasrv_base::peer::PeerConnector;
 use metasrv_client::{MetaClient, MetaClientConfig, Route, RouteCache};
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{PutRequest, ScanRequest};

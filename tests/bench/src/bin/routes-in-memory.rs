@@ -4,10 +4,10 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::Parser;
-use metasrv::config::setting::Flags;
-use metasrv::schema::keys::Keys;
-use metasrv::server::ProcessContext;
+use metasrv_base::config::setting::Flags;
 use metasrv_bench::in_memory::InMemory;
+use metasrv_server::server::ProcessContext;
+use metasrv_store::schema::keys::Keys;
 use tokio::sync::watch;
 
 // As metasrv has it.
@@ -28,7 +28,7 @@ struct Options {
 
 fn main() -> ExitCode {
     let options = Options::parse();
-    let config = match metasrv::config::load(&options.settings, []).config {
+    let config = match metasrv_base::config::load(&options.settings, []).config {
         Ok(config) => config,
         Err(problems) => {
             eprintln!("error: {problems}");
@@ -43,9 +43,14 @@ fn main() -> ExitCode {
     // It ends by a signal, as it has nothing to hand over.
     let (_running, shutdown) = watch::channel(false);
     let result = metasrv::command::run_on_threads(async {
-        let _logging = metasrv::logging::start(&config)?;
-        let served =
-            metasrv::server::serve_with_wrapper(lens, config, None, ProcessContext::default(), shutdown);
+        let _logging = metasrv_base::logging::start(&config)?;
+        let served = metasrv_server::server::serve_with_wrapper(
+            lens,
+            config,
+            None,
+            ProcessContext::default(),
+            shutdown,
+        );
         served.await.map_err(|error| error.to_string())
     });
     match result.and_then(|served| served) {

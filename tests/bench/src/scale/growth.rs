@@ -11,12 +11,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use metasrv::schema::keys::Keys;
-use metasrv::schema::record;
-use metasrv::store::{Change, MAX_CHANGES, Outcome, Store as _, StoreError, Txn};
 use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId, Term};
 use metasrv_core::timing::Timing;
 use metasrv_proto::admin::{CounterRecord, NodeRecord, RouteRecord, TermRecord};
+use metasrv_store::schema::keys::Keys;
+use metasrv_store::schema::record;
+use metasrv_store::store::{Change, MAX_CHANGES, Outcome, Store as _, StoreError, Txn};
 use prost::Message as _;
 
 use super::world::PATIENCE;

@@ -3,13 +3,13 @@
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
-use metasrv::schema::keys::Keys;
-use metasrv::schema::record::decode;
-use metasrv::store::Store as _;
 use metasrv_client::Route;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{FencingRequest, MigrateRegionRequest, NodeLeaseRecord};
+use metasrv_store::schema::keys::Keys;
+use metasrv_store::schema::record::decode;
+use metasrv_store::store::Store as _;
 use metasrv_tests::copies::{POLL_PAUSE, datanode_status, probe_health, wait_until_warm};
 use metasrv_tests::space;
 use metasrv_tests::wait::reach;

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use metasrv::store::Store as _;
 use metasrv_client::{FrontendOptions, FrontendTask, MetaClient, MetaClientConfig};
 use metasrv_proto::admin::procedure_record::Kind;
 use metasrv_proto::admin::{CertifyEndRequest, EventsRecord, ProcedureRecord, certify_end_request::How};
 use metasrv_proto::meta::{NodeInfo, Role};
+use metasrv_store::store::Store as _;
 
 use super::Records;
 use super::nodes::{Call, LOST, Nodes};

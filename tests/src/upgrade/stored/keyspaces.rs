@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use metasrv::store::Store as _;
+use metasrv_store::store::Store as _;
 use rustix::process::Signal;
 
 use super::Records;

@@ -10,7 +10,7 @@ pub mod nodes;
 use std::fmt::Write as _;
 use std::path::Path;
 
-use metasrv::store::{Change, Page, Store as _, Txn};
+use metasrv_store::store::{Change, Page, Store as _, Txn};
 
 use crate::etcd::Etcd;
 use crate::space::store;

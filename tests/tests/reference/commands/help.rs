@@ -2,7 +2,7 @@
 
 use std::process::{Command, Stdio};
 
-use metasrv::config::setting::{PROGRAM, SETTINGS};
+use metasrv_base::config::setting::{PROGRAM, SETTINGS};
 use metasrv_tests::binaries::binary;
 
 /// The indentation of a flag without a short form. Descriptions are indented further.

@@ -1,7 +1,8 @@
 //! The state transitions of a migration: one method for each row of the tables in [`super`].
 
 use super::{Attempt, Attempts, End, Migrating, Migration, Next, Observed, RollbackReason, State};
-use crate::guard::{Rule, carried, holds};
+use crate::guard::Rule;
+use crate::guard::switch::{carried, holds};
 use crate::id::{Incarnation, NodeId};
 use crate::procedure::instruction::{
     AddressedInstruction, Answer, HeldAs, Instruction, NodeView, OpenRegion, RegionLeader,
