@@ -42,6 +42,8 @@ struct State {
     server: watch::Sender<String>,
     held: watch::Sender<Held>,
     delay_ms: AtomicU64,
+    /// If set, only chunks that contain this text count as requests.
+    marker: std::sync::OnceLock<&'static str>,
     connections: AtomicU64,
     requests: AtomicU64,
     writes: AtomicU64,
@@ -81,6 +83,12 @@ impl Proxy {
             }
         });
         Proxy { addr, state, task }
+    }
+
+    /// Makes the proxy delay and count only the requests that contain `marker`.
+    pub fn matching(self, marker: &'static str) -> Proxy {
+        self.state.marker.get_or_init(|| marker);
+        self
     }
 
     /// Returns the proxy's `host:port`.
@@ -159,7 +167,11 @@ async fn relay(mut client: TcpStream, state: Arc<State>, mut passage: Passage) -
     let is_answered = AtomicBool::new(true);
     let requests = copy(from_client, to_server, passage.clone(), |bytes| {
         state.sent.fetch_add(bytes.len() as u64, SeqCst);
-        if !is_answered.swap(false, SeqCst) {
+        let is_request = match state.marker.get() {
+            Some(marker) => String::from_utf8_lossy(bytes).contains(marker),
+            None => is_answered.swap(false, SeqCst),
+        };
+        if !is_request {
             return 0;
         }
         state.requests.fetch_add(1, SeqCst);

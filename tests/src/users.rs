@@ -38,8 +38,17 @@ pub async fn enable(etcd: &Etcd) {
 
 /// Gives a user another password.
 pub async fn change_password(etcd: &Etcd, user: &str, password: &str) {
+    ask_as_root(etcd, "auth/user/changepw", &json!({"name": user, "password": password})).await;
+}
+
+/// Adds a role. That raises the revision of etcd's auth store, which invalidates every JWT.
+pub async fn add_role(etcd: &Etcd, name: &str) {
+    ask_as_root(etcd, "auth/role/add", &json!({"name": name})).await;
+}
+
+async fn ask_as_root(etcd: &Etcd, path: &str, body: &serde_json::Value) {
     let root = json!({"name": ROOT, "password": PASSWORD});
     let answer = ask_as(etcd, 0, "", "auth/authenticate", &root).await;
     let token = answer["token"].as_str().unwrap_or_else(|| panic!("no token: {answer}"));
-    ask_as(etcd, 0, token, "auth/user/changepw", &json!({"name": user, "password": password})).await;
+    ask_as(etcd, 0, token, path, body).await;
 }

@@ -19,6 +19,7 @@ use metasrv_tests::http;
 use metasrv_tests::machine;
 use metasrv_tests::metactl;
 use metasrv_tests::place::Place;
+use metasrv_tests::proxy::Proxy;
 use metasrv_tests::users::{self, METASRV, PASSWORD, ROOT};
 use metasrv_tests::wait::{eventually, within};
 
@@ -114,9 +115,14 @@ async fn a_token_that_ends_costs_nothing() {
         }
         tokio::time::sleep(EXPIRED).await;
         assert!(!waiting.is_finished(), "{user}: {:?}", waiting.await);
+        // A leader that hands over writes the next term into the successor's key.
+        let key = format!("{name}/{second:x}");
+        let changes = vec![Change::Update { key: key.clone(), value: b"a term".to_vec() }];
+        store.commit(Txn { compares: vec![], changes }).await.unwrap();
         assert_eq!(election.revoke(first).await.unwrap(), RevokeResult::Revoked);
         let next = within(LONG, "the second one wins", waiting).await.unwrap().unwrap();
-        assert_eq!(next.key, format!("{name}/{second:x}"), "{user}");
+        assert_eq!(next.key, key, "{user}");
+        assert_eq!(election.read_key(&key).await.unwrap().unwrap().value, b"a term", "{user}");
     }
     // Started again, etcd knows no token.
     let file = password_file(directory.path(), PASSWORD);
@@ -196,7 +202,7 @@ async fn a_role_for_the_prefix_is_enough() {
         let next = cluster.leader_after(leader.term).await;
         fleet.wait_leased(2, next.term).await;
         cluster.start_replica(leader.replica);
-        cluster.replicas[leader.replica].answers().await;
+        cluster.queue(next).await;
     }
     cluster.create_regions(2, None).await;
     let status = metactl::on(&cluster, "status -o json").await.document();
@@ -217,4 +223,114 @@ async fn a_role_for_the_prefix_is_enough() {
     let restored =
         metactl::bare(&format!("snapshot restore {snapshot} --replace --yes -o json {store}")).await;
     assert_eq!(restored.code, 0, "{restored:?}");
+}
+
+/// Starts three replicas that log in to an etcd with these flags.
+async fn cluster_with_users(directory: &Path, members: usize, flags: &[&str]) -> Cluster {
+    let file = password_file(directory, PASSWORD).display().to_string();
+    let builder = Cluster::steady().etcd(members).replicas(3).etcd_arguments(flags);
+    let cluster =
+        builder.argument("--etcd-user", METASRV).argument("--etcd-password-file", &file).start().await;
+    users::enable(cluster.etcd.as_ref().unwrap()).await;
+    cluster
+}
+
+async fn cluster_with_jwt(directory: &Path, ttl: &str) -> Cluster {
+    let key = directory.join("jwt.key");
+    std::fs::write(&key, "a made-up secret").unwrap();
+    let flag = format!("--auth-token=jwt,sign-method=HS256,priv-key={},ttl={ttl}", key.display());
+    cluster_with_users(directory, 1, &[&flag, "--bcrypt-cost=4"]).await
+}
+
+/// Restarts the leader ten times, each after `invalidate` has outdated the tokens of the waiting campaigns. Every replica must
+/// then name the new leader, and be ready.
+async fn hand_over_ten_times(mut cluster: Cluster, invalidate: impl AsyncFn(&Etcd, u32)) {
+    for round in 0..10 {
+        cluster.queue(cluster.leader().await).await;
+        invalidate(cluster.etcd.as_ref().unwrap(), round).await;
+        let old = cluster.leader().await;
+        assert!(cluster.replicas[old.replica].terminate(LONG).await.success());
+        let next = cluster.leader_after(old.term).await;
+        cluster.start_replica(old.replica);
+        assert_eq!(cluster.queue(next).await[0], cluster.replicas[next.replica].name);
+        for replica in &cluster.replicas {
+            eventually(LONG, "the replica names the leader, and is ready", async || {
+                let named = replica.ask_leader().await.map_err(|status| status.to_string())?.leader;
+                let found = (named.map(|peer| peer.addr), replica.http("/readyz").await?.status);
+                if found == (Some(cluster.replicas[next.replica].addr()), 200) {
+                    Ok(())
+                } else {
+                    Err(format!("{found:?}"))
+                }
+            })
+            .await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_replica_names_the_leader_after_simple_tokens_expire() {
+    let directory = machine::disks().unwrap();
+    // A simple token expires on each member that does not receive it.
+    let cluster = cluster_with_users(directory.path(), 3, &AUTH_FLAGS).await;
+    hand_over_ten_times(cluster, async |_, _| tokio::time::sleep(EXPIRED).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_replica_names_the_leader_after_jwts_expire() {
+    let directory = machine::disks().unwrap();
+    let cluster = cluster_with_jwt(directory.path(), "2s").await;
+    hand_over_ten_times(cluster, async |_, _| tokio::time::sleep(EXPIRED).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_replica_names_the_leader_after_roles_change() {
+    let directory = machine::disks().unwrap();
+    let cluster = cluster_with_jwt(directory.path(), "1h").await;
+    hand_over_ten_times(cluster, async |etcd, round| users::add_role(etcd, &format!("role-{round}")).await)
+        .await;
+}
+
+/// Goal: a slow login succeeds, and is sent once to each endpoint. `status` names one that does not finish. Method: proxies
+/// delay each message with the password by 5 s, for a replica and for `metactl`, and then for longer.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_login_of_five_seconds_succeeds() {
+    let directory = machine::disks().unwrap();
+    let mut cluster = cluster_with_users(directory.path(), 1, &[]).await;
+    let (etcd, file) = (cluster.etcd.as_ref().unwrap().addr(0), directory.path().join("password"));
+    for count in [1, 3] {
+        for replica in cluster.replicas.iter_mut().filter(|replica| replica.process.is_some()) {
+            replica.kill();
+        }
+        let mut proxies = Vec::new();
+        for _ in 0..count {
+            let proxy = Proxy::start(etcd.clone()).await.matching(PASSWORD);
+            proxy.set_delay(Duration::from_secs(5));
+            proxies.push(proxy);
+        }
+        let endpoints = proxies.iter().map(Proxy::endpoint).collect::<Vec<_>>().join(",");
+        cluster.replicas[0].set_flag("--etcd-endpoints", &endpoints);
+        cluster.start_replica(0);
+        cluster.leader().await;
+        let store = format!(
+            "--etcd-endpoints {endpoints} --etcd-user {METASRV} --etcd-password-file {}",
+            file.display()
+        );
+        metactl::bare(&format!("fsck -o json {store}")).await.json();
+        assert_eq!(proxies.iter().map(Proxy::requests).collect::<Vec<_>>(), vec![2; count]);
+    }
+    let stuck = Proxy::start(etcd).await.matching(PASSWORD);
+    stuck.set_delay(LONG);
+    cluster.replicas[0].kill();
+    cluster.replicas[0].set_flag("--etcd-endpoints", &stuck.endpoint());
+    cluster.start_replica(0);
+    eventually(LONG, "status names the login", async || {
+        let status = metactl::on(&cluster, "status -o json").await.data;
+        if status.contains("the login has not finished") && status.contains("--etcd-user") {
+            Ok(())
+        } else {
+            Err(status)
+        }
+    })
+    .await;
 }

@@ -139,7 +139,7 @@ fn members_of(config: &Config, endpoints: &[String]) -> Result<Members, Failure>
 async fn check_endpoints(members: &Members, missing: IfMissing) -> Result<(), Failure> {
     const ADVICE: &str = "List the members of only one etcd cluster in --etcd-endpoints.";
     // Ignore connection errors here: the first read retries and reports them.
-    let is_chosen = members.cluster_id().await.is_ok();
+    let is_chosen = members.cluster_id_after_login().await.is_ok();
     match members.mismatch() {
         None => {}
         Some(what) if is_chosen && missing == IfMissing::Fail => {

@@ -17,6 +17,7 @@ use metasrv_core::id::Term;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{Assessment, Cause, TermRecord};
 use metasrv_settings::shell::quote;
+use metasrv_store::etcd::login::LOGIN_PENDING;
 use metasrv_store::schema::{event, record};
 use metasrv_store::store::Store;
 use parking_lot::{Mutex, MutexGuard};
@@ -230,6 +231,10 @@ impl Assessor {
                 Some(_) => {
                     "Renew or correct the certificates of etcd, or the replicas' --etcd-tls- files. `metasrv config \
                             check` tests them. metasrv then recovers automatically."
+                }
+                None if failure.contains(LOGIN_PENDING) => {
+                    "etcd needs processor time and a majority of its members to check the password of --etcd-user. Check both \
+                     with `etcdctl endpoint health`. metasrv then recovers automatically."
                 }
                 None => {
                     "Start the etcd members that are down, or restore the network to them, until a majority is up. \

@@ -64,6 +64,8 @@ struct Prober {
 
 /// The connection on which one endpoint is probed.
 struct Probe {
+    /// Index of the endpoint in the configured list.
+    index: usize,
     endpoint: Endpoint,
     client: Option<Client>,
     /// A token of one cluster is invalid in another, so each of several endpoints is probed with a token of its own.
@@ -130,6 +132,24 @@ impl Members {
         Err(refusal.or(state.failures.first()).cloned().unwrap_or_else(none))
     }
 
+    /// Like [`Members::cluster_id`], but waits for logins that outlast the probes. For a command that does not retry.
+    ///
+    /// # Errors
+    /// As [`Members::cluster_id`].
+    pub async fn cluster_id_after_login(&self) -> Result<u64, StoreError> {
+        let first = self.cluster_id().await;
+        if first.is_ok() || self.login.is_none() {
+            return first;
+        }
+        let mut prober = self.cluster.prober.lock().await;
+        for login in prober.probes.iter().flat_map(|probe| &probe.login) {
+            login.settled().await;
+        }
+        prober.finished_at = None;
+        drop(prober);
+        self.cluster_id().await
+    }
+
     /// Describes the etcd clusters if the last probes found any other than the chosen one.
     pub fn mismatch(&self) -> Option<String> {
         let state = self.cluster.state();
@@ -184,7 +204,12 @@ impl Members {
             };
             let login = || self.login.as_ref().map(own);
             let endpoints = self.parse_endpoints().unwrap_or_default().into_iter();
-            probes.extend(endpoints.map(|endpoint| Probe { endpoint, client: None, login: login() }));
+            probes.extend(endpoints.enumerate().map(|(index, endpoint)| Probe {
+                index,
+                endpoint,
+                client: None,
+                login: login(),
+            }));
         }
         let results = join_all(probes.iter_mut().map(|probe| probe.run(self))).await;
         let (mut answers, mut failures, mut silent) = (BTreeMap::new(), Vec::new(), BTreeMap::new());
@@ -203,6 +228,12 @@ impl Members {
         let before = state.choice.cluster();
         state.choice.update(&answers);
         let after = state.choice.cluster();
+        let of_chosen = probes
+            .iter()
+            .filter(|probe| answers.get(&probe.index).is_some_and(|it| Some(it.cluster) == after));
+        for (shared, own) in of_chosen.filter_map(|probe| self.login.as_ref().zip(probe.login.as_ref())) {
+            shared.adopt(own);
+        }
         (state.answers, state.failures) = (answers, failures);
         let silent_before = std::mem::replace(&mut state.silent, silent.clone());
         // One missed probe may be a pause of this process. If no member answers, the cause `etcd_silent` reports that.
@@ -265,7 +296,7 @@ impl Probe {
             },
             Err(_) => StoreError::TimedOut {
                 operation: OPERATION,
-                why: format!("{uri}: no response within {PROBE_TIMEOUT:?}"),
+                why: format!("{uri}: {}", login::timeout_reason(self.login.as_ref(), PROBE_TIMEOUT)),
             },
         };
         self.client = None;
@@ -294,7 +325,7 @@ impl Probe {
             };
             Ok(ProbeAnswer { cluster, content })
         };
-        match login::call_with_auth(self.login.as_ref(), client.clone(), read).await {
+        match login::call_with_auth(self.login.as_ref(), self.index, client.clone(), read).await {
             // Most releases list their members without authentication.
             Err(error) if matches!(classify(OPERATION, &error), StoreError::Refused { .. }) => {
                 let listed = client.cluster_client().member_list().await.map_err(|_| error)?;

@@ -128,9 +128,9 @@ impl EtcdConnection {
         F: Future<Output = Result<T, Error>>,
     {
         let result = match link.verified(&self.members, operation).await {
-            Ok(client) => {
-                Box::pin(self.call_with_auth(client, call)).await.map_err(|error| classify(operation, &error))
-            }
+            Ok(client) => Box::pin(self.call_with_auth(index, client, call))
+                .await
+                .map_err(|error| classify(operation, &error)),
             Err(error) => Err(error),
         };
         if result.as_ref().is_err_and(StoreError::is_unavailable) {
@@ -142,13 +142,14 @@ impl EtcdConnection {
     /// Runs `call` on `client`, authenticating first if etcd requires it.
     pub(super) async fn call_with_auth<T, F>(
         &self,
+        endpoint: usize,
         client: Client,
         call: impl Fn(Client) -> F,
     ) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
     {
-        login::call_with_auth(self.members.login.as_ref(), client, call).await
+        login::call_with_auth(self.members.login.as_ref(), endpoint, client, call).await
     }
 
     /// Returns whether etcd credentials are configured.
@@ -207,7 +208,7 @@ impl EtcdConnection {
         let link = self.connect(operation, index).await?;
         let verified =
             tokio::time::timeout(CALL_TIMEOUT, Box::pin(link.verified(&self.members, operation))).await;
-        let why = || format!("no response within {CALL_TIMEOUT:?}");
+        let why = || login::timeout_reason(self.members.login.as_ref(), CALL_TIMEOUT);
         let verified = verified.unwrap_or_else(|_| Err(StoreError::TimedOut { operation, why: why() }));
         Ok((index, verified.inspect_err(|_| self.rotate(index))?))
     }
@@ -292,7 +293,7 @@ impl EtcdConnection {
                         Ok(Err(error)) => error,
                         Err(_) => {
                             self.discard_link(index);
-                            let why = format!("no response within {ATTEMPT_TIMEOUT:?}");
+                            let why = login::timeout_reason(self.members.login.as_ref(), ATTEMPT_TIMEOUT);
                             StoreError::TimedOut { operation, why }
                         }
                     };
@@ -358,7 +359,10 @@ impl EtcdConnection {
                 Err(_) => {
                     self.discard_link(asked);
                     self.rotate(asked);
-                    Err(StoreError::Unknown { operation, why: format!("no response within {deadline:?}") })
+                    Err(StoreError::Unknown {
+                        operation,
+                        why: login::timeout_reason(self.members.login.as_ref(), deadline),
+                    })
                 }
             }
         };

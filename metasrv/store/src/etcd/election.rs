@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use etcd_client::{Client, Error, GetOptions, SortOrder, SortTarget, WatchOptions};
+use etcd_client::{Error, GetOptions, SortOrder, SortTarget, WatchOptions};
 use metasrv_core::id::Fence;
 use tokio::sync::mpsc;
 
@@ -102,16 +102,10 @@ impl EtcdElection {
     pub async fn campaign(&self, name: &str, lease: i64, value: Vec<u8>) -> Result<Fence, StoreError> {
         let unknown = |why: String| StoreError::Unknown { operation: CAMPAIGN, why };
         let (endpoint, client) = self.leases.dedicated_client(CAMPAIGN).await?;
-        let campaign = |client: Client| {
-            let value = value.clone();
-            async move { client.election_client().campaign(name, value, lease).await }
-        };
-        let won = match self
-            .leases
-            .call_with_auth(client, campaign)
-            .await
-            .map_err(|error| classify(CAMPAIGN, &error))
-        {
+        // `dedicated_client` has just checked the auth token. Never repeat the request with a new one: etcd would overwrite the
+        // existing key, and so erase a term that the previous leader has handed over in it.
+        let response = client.election_client().campaign(name, value, lease).await;
+        let won = match response.map_err(|error| classify(CAMPAIGN, &error)) {
             Ok(won) => won,
             Err(StoreError::Refused { why, .. }) if self.leases.has_credentials() => {
                 return self.wait_until_first(&format!("{name}/{lease:x}"), name, &why).await;

@@ -95,7 +95,9 @@ impl Link {
     ) -> Result<Client, StoreError> {
         let verify = async || {
             let identify = |client| members.cluster.identify(client);
-            let found = login::call_with_auth(members.login.as_ref(), self.client.clone(), identify).await;
+            let found =
+                login::call_with_auth(members.login.as_ref(), self.endpoint, self.client.clone(), identify)
+                    .await;
             let found = found.map_err(|error| match classify(operation, &error) {
                 StoreError::Unknown { operation, why } => StoreError::Unavailable { operation, why },
                 certain => certain,

@@ -92,7 +92,7 @@ impl ReflectorSource for EtcdSource {
         if self.connection.has_credentials() {
             // Refresh the auth token with a read. An expired token would end the watch, and old etcd releases
             // do not report the cause.
-            let read = self.connection.call_with_auth(client.clone(), |client| self.count(client));
+            let read = self.connection.call_with_auth(index, client.clone(), |client| self.count(client));
             read.await.map_err(broken)?;
         }
         // Start at revision 1 or later, because etcd treats 0 as "the next revision".
