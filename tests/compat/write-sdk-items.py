@@ -25,12 +25,14 @@ SDK = ["datanode", "metasrv_client", "datanode_object", "datanode_postgres", "me
 SUPPORTING = ["metasrv_core", "metasrv_proto", "metasrv_tls"]
 # The modules that are generated from the protobuf files. proto/tests pins their messages and services.
 PROTOBUF = {("metasrv_proto", "greptime"), ("metasrv_proto", "metasrv")}
+# The implementation of `datanode sidecar`, which the SDK declares internal.
+INTERNAL = {("datanode", "sidecar")}
 # Unstable traits, and traits that depend on private fields in a way that no program relies on.
 IGNORED_TRAITS = {"StructuralPartialEq", "TrivialClone", "Freeze", "UnsafeUnpin", "RefUnwindSafe", "UnwindSafe", "Drop"}
 # The tests do not depend on these crates, so they cannot write down a type of theirs.
 UNAVAILABLE = re.compile("tokio_rustls::|rustls_pki_types::")
-# The compiler cannot prove that the futures of this released type are Send.
-NOT_SEND = "metasrv_client::OperationsClient::"
+# The compiler cannot prove that the futures of these released items are Send.
+NOT_SEND = ("metasrv_client::OperationsClient::", "datanode::shard::Process::from_env")
 # rustdoc names an item by the module that defines it. These modules are private or re-exported.
 PUBLIC_MODULES = {
     "std::collections::btree::map::Values": "std::collections::btree_map",
@@ -118,6 +120,8 @@ class Crates:
                     sys.exit(f"{path}: glob imports are not supported")
                 name = use["name"] if use else item["name"]
                 definition = tuple(doc["paths"][str(use["id"] if use else number)]["path"])
+                if definition in INTERNAL:
+                    continue
                 yield f"{path}::{name}", definition
                 is_module = "module" in self.items.get(definition, {}).get("inner", {})
                 is_protobuf = roots != SUPPORTING and definition[:2] in PROTOBUF
@@ -251,7 +255,8 @@ def call(scope: Scope, path: str, function: Json, *outer: Json, extra: tuple[str
     arguments = ", ".join(f"a{index}: {of}" for index, of in enumerate(types))
     output = result.output(function["sig"]["output"])
     if UNAVAILABLE.search(arguments):
-        return f"let _ = {path};"
+        is_free_and_generic = not outer and function["generics"]["params"]
+        return f"use {path};" if is_free_and_generic else f"let _ = {path};"
     if UNAVAILABLE.search(output):
         output, body = "", f"let _ = {body};"
     return f"{prefix}fn call{parameters}({arguments}){output}{where} {{ {body} }}"

@@ -9,5 +9,5 @@ set -eu
 
 directory=${1:?the directory of tools/build-base.sh}
 cd "$(dirname "$0")/../.."
-cargo build --workspace --bins
+cargo programs --bin upgrade
 "${CARGO_TARGET_DIR:-target}/debug/upgrade" --old "$directory/debug" --sources "$directory/source" --keep "${2:-tests/compat}"

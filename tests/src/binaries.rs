@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 
+use crate::metactl::{Run, run};
+
 /// Returns the path of a program under test: `metasrv`, `metactl`, `datanode`, or another program of the workspace.
 pub fn binary(name: &str) -> PathBuf {
     static BUILT: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
@@ -37,6 +39,22 @@ impl Programs {
     /// One of them, by its name.
     pub fn path(&self, name: &str) -> PathBuf {
         self.directory.as_ref().map_or_else(|| binary(name), |directory| directory.join(name))
+    }
+
+    /// Runs a command line that begins with the program's name. `home` is its working directory and its home. Its only other
+    /// variables are made-up S3 keys.
+    pub async fn run(&self, home: &Path, line: &str) -> Run {
+        let (program, arguments) = line.split_once(' ').expect("a program and its arguments");
+        let mut command = tokio::process::Command::new(self.path(program));
+        command.args(arguments.split(' ')).current_dir(home).env_clear().env("HOME", home);
+        command.envs(["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name, "made-up")));
+        run(command).await
+    }
+
+    /// Like [`Programs::run`], but panics unless the command succeeds.
+    pub async fn succeed(&self, home: &Path, line: &str) {
+        let ended = self.run(home, line).await;
+        assert_eq!(ended.code, 0, "{line}: {ended:?}");
     }
 
     /// What replicas and datanodes are started from, in turn, where a test says nothing else: this build; and with

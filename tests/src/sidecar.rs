@@ -8,7 +8,7 @@ use metasrv_core::time::BootTime;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::binaries::binary;
+use crate::binaries::Programs;
 use crate::ports::free_port;
 use crate::process::Process;
 use crate::shard::database::Database;
@@ -115,12 +115,19 @@ pub struct Apps {
     /// The flags of all sidecars.
     flags: String,
     started: usize,
+    /// The version of the next sidecar that is started.
+    pub programs: Programs,
 }
 
 impl Apps {
     /// Creates the files below `directory`. Each sidecar gets the words of `flags`.
     pub fn new(directory: &Path, flags: &str) -> Apps {
-        let apps = Apps { directory: directory.join("apps"), flags: flags.to_owned(), started: 0 };
+        let apps = Apps {
+            directory: directory.join("apps"),
+            flags: flags.to_owned(),
+            started: 0,
+            programs: Programs::default(),
+        };
         std::fs::create_dir_all(&apps.directory).expect("a directory");
         apps.write("app.py", include_str!("sidecar/app.py"));
         apps.write("fencing.sql", RECIPE);
@@ -149,7 +156,7 @@ impl Apps {
         let arguments = line.split_whitespace().chain(command.iter().copied());
         let process = Process::start(
             &format!("sidecar-{}", self.started),
-            &binary("datanode"),
+            &self.programs.path("datanode"),
             arguments,
             &self.directory,
         );

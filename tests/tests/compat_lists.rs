@@ -9,7 +9,7 @@ use metasrv_tests::upgrade::surface::{broken, lists};
 use serde_json::Value;
 
 /// The directory of each release, below `tests/`.
-const RELEASES: [&str; 3] = ["compat", "compat/4e1560b", "compat/0d3ef40"];
+const RELEASES: [&str; 4] = ["compat", "compat/4e1560b", "compat/0d3ef40", "compat/ec2f32e"];
 
 /// Goal: whatever the released programs showed to the outside is there still. Method: the lists that were made of them
 /// (`tests/compat/lists`) against those that are made of today's in the same way.

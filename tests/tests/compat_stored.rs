@@ -16,12 +16,14 @@ use metasrv_tests::ports::free_port;
 use metasrv_tests::process::Process;
 use metasrv_tests::replica::Replica;
 use metasrv_tests::shard::database::Database;
+use metasrv_tests::sidecar::{Apps, KEYSPACE};
 use metasrv_tests::upgrade::stored::accounts::{Accounts, DEPOSITS};
 use metasrv_tests::upgrade::stored::disk::{get, put, puts, unpack};
 use metasrv_tests::upgrade::stored::etcd::states;
 use metasrv_tests::upgrade::stored::keyspaces::PUTS;
 use metasrv_tests::upgrade::stored::nodes::Nodes;
 use metasrv_tests::upgrade::stored::{Records, disk::Put};
+use metasrv_tests::upgrade::surface::bundles::files;
 use metasrv_tests::upgrade::user::User;
 use metasrv_tests::wait::eventually;
 use serde_json::Value;
@@ -52,6 +54,11 @@ release!(of_0d3ef40, "compat/0d3ef40/stored":
     an_etcd_at_work_is_taken_over, a_half_undone_migration_is_undone, a_restore_is_finished, the_disks_open,
     keyspaces_in_an_embedded_store_open, keyspaces_in_an_etcd_open, keyspaces_in_a_snapshot_are_restored,
     a_restore_across_splits_recovers_them, keyspaces_in_a_bucket_open, accounts_in_postgres_open);
+release!(of_ec2f32e, "compat/ec2f32e/stored":
+    an_etcd_at_work_is_taken_over, a_half_undone_migration_is_undone, a_restore_is_finished, the_disks_open,
+    keyspaces_in_an_embedded_store_open, keyspaces_in_an_etcd_open, keyspaces_in_a_snapshot_are_restored,
+    a_restore_across_splits_recovers_them, keyspaces_in_a_bucket_open, accounts_in_postgres_open,
+    a_backup_is_restored_and_recovered, a_directory_of_bundles_opens, an_exemption_and_a_quarantine_are_kept);
 
 fn kept(release: &str, name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(release).join(name)
@@ -426,4 +433,56 @@ async fn a_restore_across_splits_warns_of_hidden_writes(release: &str) {
         .await;
     }
     today.is_sound().await;
+}
+
+/// Goal: a backup alone brings back every keyspace and key. Method: restore it, and recover the metadata from its catalog.
+async fn a_backup_is_restored_and_recovered(release: &str) {
+    let directory = unpacked(release, "backup.tar.gz").await;
+    let line = format!(
+        "datanode storage restore --from backups --storage file://{}/regions",
+        directory.path().display()
+    );
+    Programs::default().succeed(directory.path(), &line).await;
+    let today = Today::start(&["--embedded", "embedded"], directory);
+    today.leads().await;
+    let _datanodes = start_datanodes(&today);
+    let mut user = user_of(&today);
+    user.metactl("recover --yes").await;
+    user.check().await;
+    user.reshape("split", "m", 0x80).await;
+}
+
+/// Goal: the directory of `metactl init` can still be changed, and keeps its files, keys and ids. Method: renew it, and add a host.
+async fn a_directory_of_bundles_opens(release: &str) {
+    let home = unpacked(release, "cluster.tar.gz").await;
+    let before = files(home.path());
+    for line in ["install cluster/clients/admin", "host update", "cert renew", "host add db6"] {
+        Programs::default().succeed(home.path(), &format!("metactl {line}")).await;
+    }
+    let after = files(home.path());
+    for (path, content) in &before {
+        let is_fixed = [".key", "/ca.pem", "/etcd-ca.pem"].iter().any(|end| path.ends_with(end));
+        assert!(after.get(path).is_some_and(|now| !is_fixed || now == content), "{path}");
+    }
+    for (host, id) in [("db1", 1), ("db4", 4), ("db5", 3), ("db6", 6)] {
+        assert!(
+            after[&format!("cluster/hosts/{host}/datanode.env")]
+                .contains(&format!("DATANODE_NODE_ID={id}\n")),
+            "{host}"
+        );
+    }
+}
+
+/// Goal: a new leader reads the stored exemption and quarantine. Method: ask for both before any sidecar can report again.
+async fn an_exemption_and_a_quarantine_are_kept(release: &str) {
+    let (etcd, directory) = etcd_with(&Records::read(&kept(release, "sidecars.txt"))).await;
+    let today = Today::start(&["--etcd-endpoints", &etcd.endpoints().join(",")], directory);
+    today.leads().await;
+    let fencing = today.say("fencing show").await.json();
+    assert!(fencing["exempt_storages"][0].as_str().is_some_and(|id| id.contains(KEYSPACE)), "{fencing}");
+    assert_eq!(today.say("fsck").await.code, 0);
+    assert_eq!(today.say("region retry 2").await.json()[0]["was_quarantined"], true);
+    let mut apps = Apps::new(today.directory.path(), &format!("--metasrv {} --work", today.replica.addr()));
+    let _sidecars = [apps.start("").await, apps.start("").await, apps.start("").await];
+    today.settled().await;
 }

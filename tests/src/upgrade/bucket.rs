@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::user::{SINCE_0D3EF40, User};
+use super::user::{SINCE_0D3EF40, SINCE_EC2F32E, User};
 use crate::binaries::Programs;
 use crate::cluster::Cluster;
 use crate::object::ledger::Ledger;
@@ -49,10 +49,15 @@ pub async fn run(old: &Programs, new: &Programs) {
     cluster.etcd.as_mut().expect("an etcd").erase().await;
     cluster.start_replica(0);
     cluster.replicas[0].answers().await;
-    let plan = user.attempt("recover --dry-run").await;
-    let id = plan.said.split("--name ").nth(1).and_then(|rest| rest.split_once("=NAME"));
-    let (id, _) = id.filter(|_| plan.code == 5).unwrap_or_else(|| panic!("{plan:?}"));
-    user.metactl(&format!("recover --name {id}=unnamed --yes")).await;
+    if User::new(old, &addrs).has(SINCE_EC2F32E).await {
+        user.metactl("recover --yes").await;
+    } else {
+        // The old datanode has not stored the name of its keyspace.
+        let plan = user.attempt("recover --dry-run").await;
+        let id = plan.said.split("--name ").nth(1).and_then(|rest| rest.split_once("=NAME"));
+        let (id, _) = id.filter(|_| plan.code == 5).unwrap_or_else(|| panic!("{plan:?}"));
+        user.metactl(&format!("recover --name {id}=unnamed --yes")).await;
+    }
     for ledger in [unnamed, users] {
         ledger.assert_intact(&addrs, now()).await;
     }

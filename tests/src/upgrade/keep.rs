@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::stored::{accounts, disk, etcd, keyspaces};
+use super::stored::{accounts, backup, disk, etcd, keyspaces, sidecars};
 use super::surface;
 use crate::binaries::Programs;
 
@@ -28,6 +28,15 @@ pub async fn keep(old: &Path, sources: &Path, into: &Path) {
         let text: String = items.iter().map(|item| format!("{item}\n")).collect();
         std::fs::write(lists.join(name), text).unwrap_or_else(|error| panic!("{name}: {error}"));
         println!("{name}: {} items", items.len());
+    }
+    if stable.contains_key("bundles.txt") {
+        let home = tempfile::tempdir().expect("a directory");
+        for line in surface::bundles::COMMANDS {
+            programs.succeed(home.path(), line).await;
+        }
+        disk::pack(&stored.join("cluster.tar.gz"), home.path(), &["cluster"]).await;
+        backup::write(&programs, &stored.join("backup.tar.gz")).await;
+        sidecars::write(&programs, &stored.join("sidecars.txt")).await;
     }
     disk::write(&programs, &stored.join("embedded.tar.gz")).await;
     if stable["commands.txt"].contains(surface::KEYSPACES) {

@@ -28,6 +28,9 @@ pub const KEYSPACES: [&str; 2] = ["users", "orders"];
 /// A command of `metactl` that marks a version with balancing, followers, deletes, buckets and PostgreSQL.
 pub const SINCE_0D3EF40: &str = "balance";
 
+/// A command of `metactl` that marks a version with sidecars, bundles, backups, quarantine and recovery.
+pub const SINCE_EC2F32E: &str = "init";
+
 /// The first letters of keys. Every range that the tests create contains at least one of them.
 const LETTERS: [char; 8] = ['a', 'e', 'h', 'k', 'n', 'q', 't', 'x'];
 

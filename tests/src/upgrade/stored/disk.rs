@@ -89,6 +89,14 @@ pub async fn unpack(archive: &Path, directory: &Path) {
     for storage in ["regions/storage", "datanode-3/regions/storage"] {
         restamp(&directory.join(storage));
     }
+    // Since ec2f32e, a bucket names its own place.
+    let bucket = directory.canonicalize().expect("the directory exists").join("regions");
+    for file in bucket.join("homes").read_dir().into_iter().flatten().flatten() {
+        let mut home: serde_json::Value =
+            serde_json::from_slice(&std::fs::read(file.path()).expect("a file")).expect("JSON");
+        home["places"][0] = format!("file://{}", bucket.display()).into();
+        std::fs::write(file.path(), home.to_string()).expect("the file is writable");
+    }
 }
 
 /// Since 4e1560b, a storage's identity file names its own inode and creation time, so that a datanode can detect a copy. Replaces

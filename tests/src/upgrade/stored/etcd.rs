@@ -253,10 +253,13 @@ impl World<'_> {
 
     /// Writes down the first moment at which procedures stand so.
     async fn caught(&self, name: &str, into: &Path, wanted: impl Fn(&BTreeSet<String>) -> bool) {
-        let began = now();
+        let (began, etcd) = (now(), self.cluster.etcd.as_ref().expect("an etcd"));
+        let latest = async || store(etcd).list("/none").await.expect("etcd responds").revision;
+        let mut revision = latest().await;
         loop {
-            // Without a pause: some of these moments last for one transaction.
-            let all = self.all().await;
+            // Reads every revision, because some states last for one transaction.
+            let all = Records::at(etcd, revision).await;
+            revision = latest().await.min(revision + 1);
             let states = states(&all);
             if wanted(&states) {
                 return all.write(&into.join(name));

@@ -2,18 +2,21 @@
 //! themselves, each while it was at work.
 
 pub mod accounts;
+pub mod backup;
 pub mod disk;
 pub mod etcd;
 pub mod keyspaces;
 pub mod nodes;
+pub mod sidecars;
 
 use std::fmt::Write as _;
 use std::path::Path;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use metasrv_store::store::{Change, Page, Store as _, Txn};
 
 use crate::etcd::Etcd;
-use crate::space::store;
+use crate::space::{ask_as, store};
 
 /// Changes of one transaction.
 const AT_ONCE: usize = 100;
@@ -30,6 +33,20 @@ impl Records {
     pub fn of(page: Page) -> Records {
         let stays = page.records.into_iter().filter(|record| !record.key.starts_with(ELECTION));
         Records(stays.map(|record| (record.key, record.value)).collect())
+    }
+
+    /// Reads what etcd held at an earlier revision.
+    async fn at(etcd: &Etcd, revision: i64) -> Records {
+        let [from, end] = ["/metasrv/", "/metasrv0"].map(|key| BASE64_STANDARD.encode(key));
+        let range = serde_json::json!({ "key": from, "range_end": end, "revision": revision });
+        let found = ask_as(etcd, 0, "", "kv/range", &range).await;
+        let pairs = found["kvs"].as_array().expect("some keys").iter().map(|pair| {
+            let bytes = |field: &str| {
+                BASE64_STANDARD.decode(pair[field].as_str().unwrap_or_default()).expect("Base64")
+            };
+            (String::from_utf8_lossy(&bytes("key")).into_owned(), bytes("value"))
+        });
+        Records(pairs.filter(|(key, _)| !key.starts_with(ELECTION)).collect())
     }
 
     /// Reads a file of them: a key and its value in hexadecimal digits on each line.

@@ -205,6 +205,18 @@ impl Asked {
         }
     }
 
+    /// Adds the commands that ec2f32e added, on the cluster of [`Asked::followers`].
+    pub async fn recovery(&mut self, programs: &Programs, cluster: &Cluster) {
+        for line in [
+            "region retry {1}",
+            "region retry {424242}",
+            "init {--hosts a,b}",
+            "host update {--directory absent}",
+        ] {
+            self.run(programs, cluster, line).await;
+        }
+    }
+
     async fn run_others(&mut self, programs: &Programs, cluster: &Cluster, lines: &[&str]) {
         for line in lines {
             let (program, arguments) = line.split_once(' ').expect("a program and its arguments");

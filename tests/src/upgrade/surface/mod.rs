@@ -3,14 +3,16 @@
 //!
 //! This file builds `metrics.txt`, `events.txt`, `fields.txt` and `http.txt`. The submodules build the other lists.
 
+pub mod bundles;
 mod console;
 mod documents;
 pub mod help;
+mod sidecar;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use super::user::SINCE_0D3EF40;
+use super::user::{SINCE_0D3EF40, SINCE_EC2F32E};
 use crate::binaries::Programs;
 use crate::cluster::Cluster;
 
@@ -49,6 +51,12 @@ pub async fn lists(programs: &Programs, sources: &Path) -> Lists {
         if is_newer {
             asked.followers(programs, &cluster).await;
             lists.insert("fields.txt", documented_fields(sources));
+        }
+        if commands.contains(&format!("metactl {SINCE_EC2F32E}")) {
+            asked.recovery(programs, &cluster).await;
+            drop(cluster);
+            lists.insert("bundles.txt", bundles::items(programs).await);
+            lists.insert("sidecar.txt", sidecar::items(programs).await);
         }
     }
     lists.extend([
