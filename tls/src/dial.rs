@@ -138,12 +138,23 @@ impl Dialer {
     /// # Errors
     /// The connection or the TLS handshake fails.
     pub async fn connected(&self, endpoint: &Endpoint, rest: &DeferredClose) -> Result<Channel, Error> {
-        let endpoint = &without_name_prefix(endpoint);
+        self.connect_boxed(&without_name_prefix(endpoint), rest).await
+    }
+
+    /// Each crate that awaits an `async fn` compiles its body again. The box keeps tonic's connection code in this crate.
+    #[inline(never)]
+    fn connect_boxed<'a>(
+        &self,
+        endpoint: &'a Endpoint,
+        rest: &DeferredClose,
+    ) -> Pin<Box<dyn Future<Output = Result<Channel, Error>> + Send + 'a>> {
         match (&self.network, &self.tls) {
-            (None, None) => endpoint.connect_with_connector(rest.wrap(tcp_connector(endpoint))).await,
-            (None, Some(tls)) => endpoint.connect_with_connector(rest.wrap(TlsConnector(tls.clone()))).await,
+            (None, None) => Box::pin(endpoint.connect_with_connector(rest.wrap(tcp_connector(endpoint)))),
+            (None, Some(tls)) => {
+                Box::pin(endpoint.connect_with_connector(rest.wrap(TlsConnector(tls.clone()))))
+            }
             (Some(network), _) => {
-                endpoint.connect_with_connector(rest.wrap(NetworkConnector(Arc::clone(network)))).await
+                Box::pin(endpoint.connect_with_connector(rest.wrap(NetworkConnector(Arc::clone(network)))))
             }
         }
     }
