@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use metasrv_base::actor::Actor;
 use metasrv_core::time::BootTime;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use crate::context::settings::SettingSubject;
 use crate::state::ControlState;
@@ -42,6 +42,8 @@ pub(crate) struct Envelope {
 #[derive(Clone)]
 pub struct ControlHandle {
     commands: mpsc::Sender<Envelope>,
+    /// Has one receiver for each command whose caller waits for the reply.
+    running: watch::Sender<()>,
 }
 
 impl ControlHandle {
@@ -62,7 +64,13 @@ impl ControlHandle {
             });
             Envelope { subject, execute }
         };
+        let _running = self.running.subscribe();
         call(&self.commands, envelope).await
+    }
+
+    /// Resolves when no caller waits for the reply to a command.
+    pub async fn idle(&self) {
+        self.running.closed().await;
     }
 }
 
@@ -77,7 +85,10 @@ impl CommandQueue {
     /// Creates a queue and the handle that sends to it.
     pub(crate) fn new() -> (ControlHandle, CommandQueue) {
         let (commands, incoming) = mpsc::channel(QUEUE_CAPACITY);
-        (ControlHandle { commands }, CommandQueue { incoming, waiting: VecDeque::new() })
+        (
+            ControlHandle { commands, running: watch::Sender::new(()) },
+            CommandQueue { incoming, waiting: VecDeque::new() },
+        )
     }
 
     /// Waits for the next command. Cancel safe.
@@ -105,5 +116,24 @@ impl CommandQueue {
         for command in std::mem::take(&mut self.waiting) {
             self.dispatch(state, command);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+    use crate::commands::Assess;
+
+    #[tokio::test]
+    async fn the_handle_is_idle_only_after_the_reply() {
+        let (handle, mut queue) = CommandQueue::new();
+        let mut sent = std::pin::pin!(handle.send(Assess));
+        assert!(sent.as_mut().now_or_never().is_none());
+        let command = queue.receive().await.unwrap();
+        assert!(handle.idle().now_or_never().is_none());
+        (command.execute)(Err(ControlError::Busy));
+        assert!(sent.await.is_err() && handle.idle().now_or_never().is_some());
     }
 }

@@ -425,6 +425,9 @@ const SUCCESSOR_STARTUP_DELAY: Duration = Duration::from_millis(30);
 /// deadline of a store call.
 const RESIGN_TIMEOUT: Duration = Duration::from_millis(2_500);
 
+/// Maximum time that a handover waits for running commands. A drop needs a transaction and two instructions.
+const COMMANDS_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Timeout for reading the next candidate from the store during a handover.
 const PREPARE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -480,6 +483,8 @@ impl Elector {
             // gap between the last grant and the resignation.
             leader.writer().close_and_drain(DRAIN_TIMEOUT).await;
             let next = prepare_next_term(&candidate, &leader).await;
+            // The end of the term would leave the outcome of a running command unknown.
+            let _ = tokio::time::timeout(COMMANDS_TIMEOUT, leader.control().idle()).await;
             if carried(Rule::StopsGrantingFirst, true, || false) {
                 leader.leadership().stop_granting();
             }
