@@ -241,7 +241,7 @@ lint-page: page-tools
 lint-examples: page-tools languages
 	$(DENO) fmt --check --line-width 140 examples/sidecar/worker.mjs
 	$(DENO) lint examples/sidecar/worker.mjs
-	test -z "$$($(TARGET)/languages/bin/gofmt -d examples/sidecar | tee /dev/stderr)"
+	test -z "$$($(TARGET)/languages/bin/gofmt -d examples/sidecar | tee -a /dev/stderr)"
 	GOCACHE=$(TARGET)/languages/cache $(TARGET)/languages/bin/go vet examples/sidecar/worker.go
 
 fmt-page: page-tools

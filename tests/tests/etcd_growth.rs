@@ -1,6 +1,7 @@
 //! An etcd with a small quota and without compaction, under datanodes whose statistics change.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
@@ -13,7 +14,7 @@ use metasrv_tests::space::{self, PUT_BYTES, QUOTA, etcd_metric};
 use metasrv_tests::wait::{eventually, within};
 
 const LIMIT: Duration = Duration::from_secs(100);
-/// Time limit for the load. A debug build on a slow host needs 100 s to put twice the quota.
+/// Time limit for putting twice the quota, with a debug build on a slow host.
 const LOAD_LIMIT: Duration = Duration::from_secs(270);
 const NODES: u64 = 20;
 const REGIONS: u64 = 50;
@@ -23,8 +24,14 @@ fn quota() -> f64 {
     QUOTA[1].parse().unwrap()
 }
 
+struct Load {
+    nodes: Vec<NodeClient>,
+    /// Number of regions whose statistics each heartbeat carries.
+    changing: Arc<AtomicU32>,
+}
+
 /// Starts a replica with this value of `etcd-compaction`, and connects the datanodes.
-async fn start(compaction: &str) -> (Cluster, Vec<NodeClient>) {
+async fn start(compaction: &str) -> (Cluster, Load) {
     let builder = Cluster::builder().timing("10s", "60s", "20s").etcd_arguments(&QUOTA);
     let mut cluster = builder.argument("--etcd-compaction", compaction).start().await;
     cluster.replicas[0].terminate(LIMIT).await;
@@ -32,18 +39,20 @@ async fn start(compaction: &str) -> (Cluster, Vec<NodeClient>) {
     cluster.start_replica(0);
     cluster.leader().await;
     let addr = cluster.addrs().remove(0);
-    let node = |id| Datanode::new(id, REGIONS, &Arc::default()).on_shared_storage().busy();
+    let changing = Arc::default();
+    let node = |id| Datanode::new(id, REGIONS, &changing).on_shared_storage();
     let nodes = try_join_all((1..=NODES).map(|id| NodeClient::connect(&addr, node(id)))).await.unwrap();
-    (cluster, nodes)
+    (cluster, Load { nodes, changing })
 }
 
 /// Sends heartbeats until a metric of etcd has reached this share of the quota.
-async fn load_until(cluster: &Cluster, nodes: &mut [NodeClient], metric: &str, share: f64) {
+async fn load_until(cluster: &Cluster, load: &mut Load, metric: &str, share: f64) {
     within(LOAD_LIMIT, "etcd has received enough", async {
         while etcd_metric(cluster.etcd.as_ref().unwrap(), metric).await < quota() * share {
-            // Ten heartbeats make one batch of statistics.
-            for _ in 0..10 {
-                try_join_all(nodes.iter_mut().map(NodeClient::call)).await.unwrap();
+            // Ten heartbeats make one batch of statistics. It keeps only the latest of each region, so one heartbeat fills it.
+            for heartbeat in 0..10 {
+                load.changing.store(if heartbeat == 0 { u32::MAX } else { 0 }, Ordering::Relaxed);
+                try_join_all(load.nodes.iter_mut().map(NodeClient::call)).await.unwrap();
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -58,10 +67,10 @@ async fn full_in_seconds(cluster: &Cluster) -> f64 {
 /// Goal: the warning comes while half of the quota is free, has an estimate, and ends with a compaction.
 #[tokio::test(flavor = "multi_thread")]
 async fn growth_without_compaction_is_reported_early() {
-    let (cluster, mut nodes) = start("off").await;
+    let (cluster, mut load) = start("off").await;
     let etcd = cluster.etcd.as_ref().unwrap();
     assert_eq!(full_in_seconds(&cluster).await, 0.0);
-    load_until(&cluster, &mut nodes, USED_BYTES, 0.3).await;
+    load_until(&cluster, &mut load, USED_BYTES, 0.3).await;
     for command in ["status", "doctor"] {
         eventually(LIMIT, &format!("{command} warns"), async || {
             let shown = metactl::on(&cluster, command).await.data;
@@ -88,8 +97,8 @@ async fn growth_without_compaction_is_reported_early() {
 /// region can be created afterwards.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leader_keeps_its_own_etcd_from_filling() {
-    let (cluster, mut nodes) = start("on").await;
-    load_until(&cluster, &mut nodes, PUT_BYTES, 2.0).await;
+    let (cluster, mut load) = start("on").await;
+    load_until(&cluster, &mut load, PUT_BYTES, 2.0).await;
     assert_eq!(cluster.replicas[0].metric("metasrv_store_out_of_space").await, Ok(0.0));
     assert_eq!(cluster.create_regions(1, Some(1)).await.len(), 1);
 }
