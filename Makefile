@@ -36,7 +36,8 @@ SKIP := sh tools/skip.sh
 include tools/proof.mk tools/upgrade.mk
 
 .PHONY: help build run check reference docs package crates dashboard-picture bench scale chaos mutants coverage \
-	test test-all test-deep quick-tests build-all contract-tests other-tests last-tests simulations doc-tests deep-tools tools-tests \
+	test test-all test-deep quick-tests build-all contract-tests middle-tests last-tests \
+	other-tests sampled-interruptions simulations doc-tests deep-tools tools-tests \
 	test-manual test-install test-machines test-current-etcd test-export test-small-datanode test-compose test-kubernetes test-package \
 	lint lint-format lint-clippy lint-python lint-page lint-examples lint-workflows fmt fmt-page \
 	etcd current-etcd postgres chromium nginx curl lint-tools page-tools zookeeper deploy-tools helm s3 python-example languages promtool mdbook
@@ -108,7 +109,7 @@ test-all: export QUICK_TARGETS = --workspace
 test-all: export PROFILE = debug
 test-all:
 	@$(PARTS) lint-format build-all lint-python lint-page lint-examples lint-workflows lint-clippy \
-		test contract-tests unit-mutations other-tests last-tests
+		test contract-tests middle-tests last-tests
 
 SUITES := proof upgrade tools
 test-deep:
@@ -128,11 +129,19 @@ build-all: etcd
 contract-tests:
 	@$(TESTS) contracts --workspace
 
-# The simulations run in virtual time, so they can use the processors while the last tests wait.
+# $(call beside,TARGETS,OTHERS) runs OTHERS at the lowest priority beside TARGETS. Tests in real time leave the processors partly idle,
+# and tests in virtual time can use that.
+beside = nice -n 19 $(PARTS) $(2) >$(TARGET)/$@.log 2>&1 & \
+	$(PARTS) $(1); status=$$?; wait $$! || status=1; cat $(TARGET)/$@.log; exit $$status
+
+middle-tests:
+	@$(call beside,other-tests,sampled-interruptions)
+
 last-tests:
-	@nice -n 19 $(PARTS) simulations >$(TARGET)/simulations.log 2>&1 & \
-		$(PARTS) doc-tests test-manual test-current-etcd test-compose; status=$$?; \
-		wait $$! || status=1; cat $(TARGET)/simulations.log; exit $$status
+	@$(call beside,doc-tests test-manual test-current-etcd test-compose,simulations unit-mutations)
+
+sampled-interruptions:
+	@$(TESTS) interruptions --workspace
 
 simulations:
 	@$(TESTS) simulations --workspace

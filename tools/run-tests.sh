@@ -7,7 +7,7 @@
 # SELECTION is one of:
 #
 #   a profile of .config/nextest.toml   the tests of its default-filter
-#   rest                                every test that is not in `quick`, `contracts`, `simulations`, `planted` or `tools`
+#   rest                                every test that is not in `quick`, `contracts`, `interruptions`, `simulations`, `planted` or `tools`
 #   plain                               whatever the arguments select, always with `cargo test`: for doc tests
 #
 # NEXTEST=no uses `cargo test` although nextest is installed.
@@ -60,7 +60,7 @@ if [ "$selection" = --targets ]; then
     exit
 elif [ "$selection" = rest ]; then
     filter="not ($(filter_of quick))"
-    for profile in contracts simulations planted tools; do filter="$filter and not ($(filter_of $profile))"; done
+    for profile in contracts interruptions simulations planted tools; do filter="$filter and not ($(filter_of $profile))"; done
 else
     filter=$(filter_of "$selection")
 fi || exit
