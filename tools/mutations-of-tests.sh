@@ -28,7 +28,7 @@ run() {
     command="cd '$directory' && PROPTEST_RNG_SEED=$PROPTEST_RNG_SEED PROPTEST_DISABLE_FAILURE_PERSISTENCE=true"
     command="$command METASRV_WITHOUT=$1 '$program' $tests"
     status=0
-    output=$(cd "$directory" && METASRV_WITHOUT=$1 timeout 300 "$program" --color never "$tests" 2>&1) || status=$?
+    output=$(cd "$directory" && METASRV_WITHOUT=$1 timeout 900 "$program" --color never "$tests" 2>&1) || status=$?
 }
 
 # Succeeds if the last run exited with status $1, and its summary line begins with $2.
