@@ -227,7 +227,7 @@ fn lines(script: &str) -> BTreeSet<String> {
 
 /// Returns each package of a build with its features.
 fn features(selection: &str) -> BTreeSet<String> {
-    lines(&format!("{} tree --offline --prefix none -f '{{lib}} {{f}}' {selection}", env!("CARGO")))
+    lines(&format!("{} tree --offline --prefix none -f '{{p}} {{f}}' {selection}", env!("CARGO")))
 }
 
 /// Goal: `make test` builds every test that its filter admits. It and `make check` build dependencies that `make test-all` can reuse.
@@ -255,7 +255,7 @@ fn the_quick_tier_builds_a_part_of_the_whole() {
 #[test]
 fn only_a_test_build_can_disable_a_rule() {
     let with = |selection: &str, feature: &str| -> Vec<String> {
-        let has_it = |line: &String| line.contains(feature) && !line.starts_with("metasrv_core_proof ");
+        let has_it = |line: &String| line.contains(feature) && !line.starts_with("metasrv-core-proof ");
         features(selection).into_iter().filter(has_it).collect()
     };
     for feature in ["mutations", "failpoints"] {

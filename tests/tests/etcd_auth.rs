@@ -186,11 +186,8 @@ async fn a_refusal_is_certain_and_comes_at_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_role_for_the_prefix_is_enough() {
     let directory = machine::disks().unwrap();
-    let file = password_file(directory.path(), PASSWORD).display().to_string();
-    let cluster = Cluster::steady().replicas(3).etcd_arguments(&AUTH_FLAGS);
-    let cluster = cluster.argument("--etcd-user", METASRV).argument("--etcd-password-file", &file);
-    let mut cluster = cluster.start().await;
-    users::enable(cluster.etcd.as_ref().unwrap()).await;
+    let mut cluster = cluster_with_users(directory.path(), 1, &AUTH_FLAGS).await;
+    let file = directory.path().join("password").display().to_string();
     let fleet = Fleet::start(1..=2, &cluster.addrs(), Duration::from_millis(500));
     cluster.connected(&[1, 2]).await;
     cluster.create_regions(4, None).await;
