@@ -124,13 +124,27 @@ impl ClientTls {
         host: &str,
         io: IO,
     ) -> io::Result<TlsStream<IO>> {
+        TlsConnector::from(self.reloading.current().0).connect(self.server_name(host)?, io).await
+    }
+
+    /// Like [`ClientTls::connect`], but demands no protocol. Use it only to verify a server.
+    #[doc(hidden)]
+    pub async fn probe<IO: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        host: &str,
+        io: IO,
+    ) -> io::Result<TlsStream<IO>> {
+        let mut settings = ClientConfig::clone(&self.reloading.current().0);
+        settings.alpn_protocols.clear();
+        TlsConnector::from(Arc::new(settings)).connect(self.server_name(host)?, io).await
+    }
+
+    fn server_name(&self, host: &str) -> io::Result<ServerName<'static>> {
         let name = self.name.as_deref().unwrap_or(host);
         let name = name.split_once('@').map_or(name, |(name, _)| name).trim_matches(['[', ']']).to_owned();
-        let name = ServerName::try_from(name.clone()).map_err(|_| {
+        ServerName::try_from(name.clone()).map_err(|_| {
             io::Error::new(io::ErrorKind::InvalidInput, format!("{name:?} is not a valid host name"))
-        })?;
-        let (settings, _) = self.reloading.current();
-        TlsConnector::from(settings).connect(name, io).await
+        })
     }
 
     /// Opens a TCP connection to `host:port` and performs the TLS handshake.
@@ -143,6 +157,16 @@ impl ClientTls {
         stream.set_nodelay(true)?;
         self.connect(host, stream).await
     }
+}
+
+/// Returns whether a handshake has failed because the server's certificate is invalid.
+#[doc(hidden)]
+pub fn is_invalid_certificate(error: &io::Error) -> bool {
+    use tokio_rustls::rustls::Error::{self, InvalidCertificate, NoCertificatesPresented};
+    matches!(
+        error.get_ref().and_then(|it| it.downcast_ref::<Error>()),
+        Some(InvalidCertificate(_) | NoCertificatesPresented)
+    )
 }
 
 /// Returns the expiry time of the certificate that the server has presented.

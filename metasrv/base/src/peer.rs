@@ -1,6 +1,6 @@
 //! Opens connections to other replicas, or to this replica's own listener.
 
-pub use metasrv_tls::client::server_expiry;
+pub use metasrv_tls::client::{is_invalid_certificate, server_expiry};
 use metasrv_tls::dial::{Connection, Network};
 use metasrv_tls::{ClientTls, DeferredClose, Dialer};
 use tonic::transport::{Channel, Endpoint};

@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::time::{Duration, SystemTime};
 
-use metasrv_base::peer::{PeerConnector, server_expiry};
+use metasrv_base::peer::{PeerConnector, is_invalid_certificate, server_expiry};
 use metasrv_core::detector::SilenceClock;
 use metasrv_core::id::{Incarnation, NodeKey, Role};
 use metasrv_core::time::BootTime;
@@ -194,7 +194,7 @@ struct Probe {
     is_verified: bool,
     /// The expiry time of a valid certificate.
     expiry: Option<SystemTime>,
-    /// The reason why a TLS handshake has failed, unless the connection just ended.
+    /// The reason why the port's certificate is invalid.
     tls_error: Option<String>,
 }
 
@@ -224,11 +224,9 @@ async fn probe_within(peers: &PeerConnector, addr: &str, limit: Duration) -> Pro
             found.is_verified = is_http2;
             return ProbeOutcome::Responded;
         };
-        match tls.connect(addr.rsplit_once(':').map_or(addr, |(host, _)| host), connection).await {
+        match tls.probe(addr.rsplit_once(':').map_or(addr, |(host, _)| host), connection).await {
             Ok(stream) => (found.is_verified, found.expiry) = (true, server_expiry(&stream)),
-            Err(error) => {
-                found.tls_error = (error.kind() == ErrorKind::InvalidData).then(|| error.to_string())
-            }
+            Err(error) => found.tls_error = is_invalid_certificate(&error).then(|| error.to_string()),
         }
         // A TLS handshake that ends, even with an error, shows that a process is running.
         ProbeOutcome::Responded
