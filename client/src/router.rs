@@ -319,11 +319,8 @@ impl Router {
     /// Returns the keyspace that currently has the router's name, or `None` if none of its regions is known.
     pub(crate) fn keyspace(&self) -> Option<KeyspaceIdentity> {
         self.routes.with_table(|table| {
-            if table.has_keyspace(self.initial_keyspace.id) {
-                Some(self.initial_keyspace)
-            } else {
-                table.keyspace(&self.name)
-            }
+            let initial = || table.has_keyspace(self.initial_keyspace.id).then_some(self.initial_keyspace);
+            table.keyspace(&self.name).or_else(initial)
         })
     }
 
@@ -341,7 +338,9 @@ impl Router {
     }
 
     fn find_in(&self, table: &RouteTable, keyspace: KeyspaceIdentity, place: &[u8]) -> Option<Route> {
-        let told = table.find(keyspace.id, place)?;
+        // Ids repeat across installations, so a recovery can give this one to another keyspace.
+        let told =
+            table.find(keyspace.id, place).filter(|it| it.group.is_empty() || *it.group == *self.name)?;
         Some(self.hints.newer_route(place, told, table).unwrap_or_else(|| told.clone()))
     }
 

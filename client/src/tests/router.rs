@@ -143,3 +143,10 @@ async fn a_region_that_hangs_slows_no_other() {
     let within = RESPONSE_DELAY + Duration::from_millis(5 + 1);
     assert!(others.iter().all(|(ended, after)| ended.is_ok() && *after <= within), "{slowest:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_router_ignores_another_keyspace_that_has_got_its_id() {
+    let (_regions, orders) = Regions::new(true, &bounds(true));
+    let jobs = crate::Router::new("jobs", orders.initial_keyspace.id, true, &orders.routes);
+    assert!(orders.locate(b"a").is_some() && jobs.locate(b"a").is_none());
+}
