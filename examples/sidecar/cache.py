@@ -16,20 +16,25 @@ REGIONS: defaultdict[tuple[int, int], dict[str, bytes]] = defaultdict(dict)
 class Handler(BaseHTTPRequestHandler):
     protocol_version, disable_nagle_algorithm = "HTTP/1.1", True
 
-    def serve(self) -> None:
-        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        status, reply = 404, b""
+    def respond(self, body: bytes) -> tuple[int, bytes]:
         if self.path == "/metasrv/v1/close":
             call = json.loads(body)
             REGIONS.pop((call["region"], call["epoch"]), None)
-            status = 200
-        elif "metasrv-region" in self.headers:
+            return 200, b""
+        if "metasrv-region" in self.headers:
             values = REGIONS[int(self.headers["metasrv-region"]), int(self.headers["metasrv-epoch"])]
             key = unquote(urlsplit(self.path).path.split("/")[2])
             if self.command == "PUT":
                 values[key] = body
             if key in values:
-                status, reply = 200, values[key]
+                return 200, values[key]
+        return 404, b""
+
+    def serve(self) -> None:
+        try:
+            status, reply = self.respond(self.rfile.read(int(self.headers.get("Content-Length", 0))))
+        except Exception as error:
+            status, reply = 500, repr(error).encode()
         self.send_response_only(status)
         self.send_header("Content-Length", str(len(reply)))
         self.end_headers()

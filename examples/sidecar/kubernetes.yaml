@@ -13,6 +13,8 @@ spec:
   replicas: 3
   # A stopping pod needs another one to hand its regions to.
   strategy: {rollingUpdate: {maxUnavailable: 0}}
+  # Time for metasrv to withdraw the readiness of a release that begins to fail after its first call.
+  minReadySeconds: 15
   selector:
     matchLabels: {app.kubernetes.io/name: feeds}
   template:

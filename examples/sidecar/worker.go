@@ -14,6 +14,12 @@ import (
 
 // work runs one batch for the feeds whose hash lies in the region.
 func work(response http.ResponseWriter, request *http.Request) {
+	// Without a response, the sidecar would have to kill this process.
+	defer func() {
+		if cause := recover(); cause != nil {
+			http.Error(response, fmt.Sprint(cause), http.StatusInternalServerError)
+		}
+	}()
 	var call struct {
 		Region, Epoch uint64
 		Start, End    string

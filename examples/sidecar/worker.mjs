@@ -27,6 +27,11 @@ function work({ region, epoch, start, end }) {
 }
 
 createServer(async (request, response) => {
-  const reply = request.url === "/metasrv/v1/work" ? work(await json(request)) : {};
-  response.end(JSON.stringify(reply));
+  try {
+    const reply = request.url === "/metasrv/v1/work" ? work(await json(request)) : {};
+    response.end(JSON.stringify(reply));
+  } catch (error) {
+    // Without a response, the sidecar would have to kill this process.
+    response.writeHead(500).end(String(error));
+  }
 }).listen(Number(env.PORT), "127.0.0.1");

@@ -26,10 +26,15 @@ class Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         call = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         is_work = self.path == "/metasrv/v1/work"
-        reply = work(call["region"], call["epoch"], call["start"], call["end"]) if is_work else {}
-        self.send_response_only(200)
+        try:
+            reply = work(call["region"], call["epoch"], call["start"], call["end"]) if is_work else {}
+            status, body = 200, json.dumps(reply)
+        except Exception as error:
+            # Without a response, the sidecar would have to kill this process.
+            status, body = 500, repr(error)
+        self.send_response_only(status)
         self.end_headers()
-        self.wfile.write(json.dumps(reply).encode())
+        self.wfile.write(body.encode())
 
 
 ThreadingHTTPServer.request_queue_size = 128
