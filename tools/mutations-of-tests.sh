@@ -112,6 +112,11 @@ try FailedRequestsImpair metasrv-control fleet::impairment::failing_requests
 try RecentLossesCount metasrv-control fleet::capacity::the_brake_counts
 try TargetIsHeard metasrv-control fleet::capacity::no_region_goes
 try SettlingIsLimited metasrv-core disruption
+try AutomaticIdsExpire metasrv-core pool
+try ExitPassesBrake metasrv-core pool
+try RecoveryIsShared metasrv-core quarantine
+try SearchIsLimited metasrv-core quarantine
+try CallsMustOverlap metasrv-core impairment
 
 # The model or the simulation sees these rules too. The procedure runner's tests must notice them in the real control loop.
 for pair in UndoRaisesEpoch:faults SourceIsWaitedFor:faults GapIsWithheld:faults UnknownIsSettled:faults WritesCompareRevisions:undone; do

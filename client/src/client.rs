@@ -306,6 +306,16 @@ impl MetaClient {
         Ok(())
     }
 
+    /// Makes a client of the installation `replaced` join its successor. Only a node without stored regions may do so.
+    #[doc(hidden)]
+    pub fn follow_installation(&self, replaced: u64, successor: u64) {
+        self.with_discovery(|known| {
+            if known.installation == replaced && successor != 0 {
+                known.installation = successor;
+            }
+        });
+    }
+
     pub(crate) fn check_installation(&self, addr: &str, theirs: u64) -> Result<(), ClientError> {
         let ours = self.with_discovery(|known| {
             if known.installation == 0 {

@@ -6,15 +6,16 @@ use std::time::Duration;
 use metasrv_proto::admin::operations_client::OperationsClient as Stub;
 use metasrv_proto::admin::{
     AcceptLossRequest, AcceptLossResponse, AnnounceRestartRequest, AnnounceRestartResponse,
-    CancelProcedureRequest, CheckStoreRequest, CheckStoreResponse, ConfirmRestoreRequest,
-    ConfirmRestoreResponse, CordonNodeRequest, DecommissionNodeRequest, DrainNodeRequest, DrainNodeResponse,
-    DropRegionRequest, DropRegionResponse, Event, ExplainRegionRequest, ExplainRegionResponse,
-    FencingRequest, FencingResponse, GetBalanceRequest, GetBalanceResponse, GetFailoverRequest,
-    GetFailoverResponse, InspectStoreRequest, InspectStoreResponse, ListEventsRequest, ListProceduresRequest,
-    ListProceduresResponse, MigrateRegionRequest, MigrateRegionResponse, RebalanceRequest, RebalanceResponse,
-    RecordBackupRequest, RecoverRequest, RecoverResponse, RetryRegionsRequest, RetryRegionsResponse,
-    SetBalanceRequest, SetFailoverRequest, SetFollowersRequest, SetFollowersResponse, SetMaintenanceRequest,
-    UnpinRegionsRequest, UnpinRegionsResponse,
+    AssessKeyspaceRequest, AssessKeyspaceResponse, CancelProcedureRequest, CheckStoreRequest,
+    CheckStoreResponse, ConfirmRestoreRequest, ConfirmRestoreResponse, CordonNodeRequest,
+    DecommissionNodeRequest, DrainNodeRequest, DrainNodeResponse, DropRegionRequest, DropRegionResponse,
+    Event, ExplainRegionRequest, ExplainRegionResponse, FencingRequest, FencingResponse, GetBalanceRequest,
+    GetBalanceResponse, GetFailoverRequest, GetFailoverResponse, InspectStoreRequest, InspectStoreResponse,
+    ListEventsRequest, ListProceduresRequest, ListProceduresResponse, MigrateRegionRequest,
+    MigrateRegionResponse, RebalanceRequest, RebalanceResponse, RecordBackupRequest, RecoverRequest,
+    RecoverResponse, RetryRegionsRequest, RetryRegionsResponse, SetBalanceRequest, SetFailoverRequest,
+    SetFollowersRequest, SetFollowersResponse, SetMaintenanceRequest, UnpinRegionsRequest,
+    UnpinRegionsResponse,
 };
 use tonic::transport::Channel;
 use tonic::{Response, Status};
@@ -114,6 +115,16 @@ impl OperationsClient {
         let request = GetFailoverRequest { cluster_id };
         let call = async |mut stub: Stub<TracedChannel>| stub.get_failover(request).await;
         self.call_leader("read the failover state", Idempotency::Idempotent, call).await
+    }
+
+    /// Returns the health of one keyspace, without the faults of other applications.
+    ///
+    /// # Errors
+    /// [`ClientError::NotFound`] if the keyspace does not exist, and no connected application names it.
+    pub async fn assess_keyspace(&self, keyspace: &str) -> Result<AssessKeyspaceResponse, ClientError> {
+        let request = AssessKeyspaceRequest { keyspace: keyspace.to_owned() };
+        let call = async |mut stub: Stub<TracedChannel>| stub.assess_keyspace(request.clone()).await;
+        self.call_leader("assess a keyspace", Idempotency::Idempotent, call).await
     }
 
     /// Pauses or resumes automatic failover.

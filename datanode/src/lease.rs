@@ -3,6 +3,7 @@
 //! This is the lowest of the three layers. It imports neither `instructions` nor `heartbeat`.
 
 pub(crate) mod alive_keeper;
+pub(crate) mod calls;
 pub(crate) mod common_lease;
 pub(crate) mod followers;
 pub(crate) mod key_admission;

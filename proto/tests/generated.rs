@@ -50,7 +50,7 @@ const HASHED_MESSAGES: [&str; 3] =
 ///
 /// The generator's own option for defaults does not fit: it applies to all methods, and removes the
 /// associated stream types that those servers name.
-const METHODS_WITH_DEFAULTS: [(&str, &str); 18] = [
+const METHODS_WITH_DEFAULTS: [(&str, &str); 19] = [
     ("Inspection", "read_log"),
     ("KeyValue", "delete"),
     ("KeyValue", "status"),
@@ -62,6 +62,7 @@ const METHODS_WITH_DEFAULTS: [(&str, &str); 18] = [
     ("Operations", "record_backup"),
     ("Operations", "recover"),
     ("Operations", "retry_regions"),
+    ("Operations", "assess_keyspace"),
     ("Operations", "set_balance"),
     ("Operations", "set_followers"),
     ("Operations", "unpin_regions"),

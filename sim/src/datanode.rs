@@ -88,6 +88,8 @@ pub struct Process {
     /// The clock of that machine.
     pub clock: Arc<HostClock>,
     keeper: OnceLock<Arc<RegionAliveKeeper>>,
+    /// Set once the application of a worker is dead, while its sidecar still reports that.
+    is_detached: OnceLock<()>,
     copies: OnceLock<Arc<Copies>>,
     answers: Arc<Mutex<Option<Answers>>>,
 }
@@ -109,15 +111,32 @@ impl Process {
             host: host.to_owned(),
             clock,
             keeper: OnceLock::new(),
+            is_detached: OnceLock::new(),
             copies: OnceLock::new(),
             answers: Arc::default(),
         })
     }
 
+    /// Lets the invariants inspect the process's leases.
+    pub fn attach(&self, keeper: &Arc<RegionAliveKeeper>) {
+        self.keeper.get_or_init(|| Arc::clone(keeper));
+    }
+
+    /// Notes that the process writes no more, whatever its leases.
+    pub fn detach(&self) {
+        self.is_detached.get_or_init(|| ());
+    }
+
+    /// Returns whether a readiness probe would succeed.
+    pub fn is_ready(&self) -> bool {
+        self.keeper.get().is_some_and(|keeper| keeper.readiness_obstacle().is_none())
+    }
+
     /// Returns the epoch under which the process may write to `region` at this instant, or `None` if it may
     /// not write.
     pub fn writes(&self, region: u64) -> Option<u64> {
-        let handle = self.keeper.get()?.region(RegionId(region))?;
+        let handle =
+            self.keeper.get().filter(|_| self.is_detached.get().is_none())?.region(RegionId(region))?;
         (handle.role() == RegionRole::Leader).then(|| handle.epoch().0)
     }
 
@@ -184,8 +203,7 @@ impl Process {
         let clock: Arc<dyn Clock> = Arc::clone(&self.clock) as Arc<dyn Clock>;
         let task = HeartbeatTask::with_clock(options, clock).map_err(|error| error.to_string())?;
         let keeper = Arc::clone(task.keeper());
-        // `set` cannot fail, because each process runs its main function once.
-        let _ = self.keeper.set(Arc::clone(&keeper));
+        self.attach(&keeper);
         task.start();
         let service =
             KeyValueService::new(self.node, self.serial, common.storage.clone(), Arc::clone(&keeper), copies);

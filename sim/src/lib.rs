@@ -33,4 +33,5 @@ pub mod seeds;
 pub mod settings;
 pub mod storage;
 pub mod trace;
+pub mod worker;
 pub mod world;

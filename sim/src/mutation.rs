@@ -65,6 +65,16 @@ impl Mutation {
         }
     }
 
+    /// Returns whether only the phase `healing` can detect the mutation.
+    pub fn concerns_healing(self) -> bool {
+        use Safeguard::{
+            FailingWorkerIsRelieved, NewWorkerIsTried, PoolsAreApart, ReplacementsCancel, SiblingsMustWork,
+        };
+        let rules =
+            [PoolsAreApart, ReplacementsCancel, SiblingsMustWork, FailingWorkerIsRelieved, NewWorkerIsTried];
+        rules.map(Mutation::WithoutSafeguard).contains(&self)
+    }
+
     /// Returns the planted mistake, or `None` for a disabled rule.
     pub fn plant(self) -> Option<Plant> {
         match self {

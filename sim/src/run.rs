@@ -1,6 +1,7 @@
 //! Runs one seed: injects faults, checks every invariant after each tick, and then requires the cluster to recover.
 
 mod containment;
+mod healing;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,6 +70,8 @@ pub struct Look {
     pub followers: bool,
     /// Length of an initial phase in which only datagrams fail.
     pub steady: Duration,
+    /// Whether the run has only the phase `healing`.
+    pub healing: bool,
 }
 
 impl Default for Look {
@@ -80,6 +83,7 @@ impl Default for Look {
             short: false,
             followers: false,
             steady: Duration::ZERO,
+            healing: false,
         }
     }
 }
@@ -153,7 +157,7 @@ pub fn run(seed: u64, look: Look) -> Outcome {
         entropy::begin(seed);
         let trace = Trace::new(LINES, look.echo);
         let lines = Dispatch::new(Lines::new(trace.clone(), look.level));
-        tracing::dispatcher::with_default(&lines, || Run::new(seed, trace, look).go(look.steady))
+        tracing::dispatcher::with_default(&lines, || Run::new(seed, trace, look).go(look))
     });
     let outcome = thread.map(std::thread::JoinHandle::join);
     #[allow(clippy::panic)]
@@ -205,8 +209,8 @@ impl Run {
         }
     }
 
-    fn go(mut self, steady: Duration) -> Outcome {
-        let broken = self.run_phases(steady).err();
+    fn go(mut self, look: Look) -> Outcome {
+        let broken = self.run_phases(look).err();
         if let Some(broken) = &broken {
             self.world.trace.say("sim", &format!("BROKEN {}: {}", broken.invariant, broken.what));
         }
@@ -224,8 +228,11 @@ impl Run {
         }
     }
 
-    fn run_phases(&mut self, steady: Duration) -> Result<(), Broken> {
+    fn run_phases(&mut self, Look { steady, healing, mutation, short, .. }: Look) -> Result<(), Broken> {
         self.phase("start", Run::rise)?;
+        if healing || mutation.is_some_and(Mutation::concerns_healing) {
+            return self.phase("healing", |run| run.heal(run.seed));
+        }
         if !steady.is_zero() {
             self.phase("steady", |run| run.stay(steady))?;
         }
@@ -243,7 +250,11 @@ impl Run {
             let name = invariant.name();
             invariant.end(&self.world).map_err(|what| broken(name, what))?;
         }
-        self.counts.end(&self.world).map_err(|what| broken("I14 progress", what))
+        self.counts.end(&self.world).map_err(|what| broken("I14 progress", what))?;
+        if self.seed % 4 == 1 && !short && mutation.is_none() {
+            self.phase("healing", |run| run.heal(run.seed / 4))?;
+        }
+        Ok(())
     }
 
     /// Runs a phase, and records its length.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use metasrv_base::config::Config;
 use metasrv_base::faults::Faults;
+use metasrv_core::automatic_id;
 use metasrv_core::time::Clock as _;
 use metasrv_proto::admin::CandidateRecord;
 use rand::rngs::StdRng;
@@ -29,6 +30,7 @@ use crate::replica::{self, ETCD_PORT, PORT, PREFIX};
 use crate::settings::{Settings, draw_rate};
 use crate::storage::Storage;
 use crate::trace::Trace;
+use crate::worker::{self, Jobs};
 
 /// Length of a tick, in nanoseconds. A message never arrives in the tick in which it was sent, so the
 /// processes can run one after another within a tick.
@@ -52,6 +54,7 @@ enum Runs {
     Etcd,
     Replica,
     Node(u64),
+    Worker,
     Operator,
 }
 
@@ -80,6 +83,8 @@ pub struct World {
     pub storage: Storage,
     /// The region that kills processes, if any.
     pub poison: Poison,
+    /// The state of the workers' application.
+    pub jobs: Jobs,
     /// The state that is shared with the operator's process.
     pub desk: Arc<Desk>,
     /// The datanode processes that exist now, running or paused.
@@ -119,6 +124,7 @@ impl World {
             etcd,
             storage,
             poison: Poison::default(),
+            jobs: Jobs::default(),
             desk: Arc::new(Desk::default()),
             processes: Vec::new(),
             disturbed: BTreeMap::new(),
@@ -166,6 +172,20 @@ impl World {
         let host = Host::new(name, HostClock::new(id, rate, origin));
         let faults = Faults::default();
         self.machines.push(Machine { host, runs, faults, shutdown: None, dark: false, held_until: 0 });
+    }
+
+    /// Starts a worker on a new machine, and returns the machine's name.
+    pub fn add_worker(&mut self) -> String {
+        let name = format!("w{}", self.machines.len());
+        self.add(&name, Runs::Worker);
+        self.start(&name);
+        name
+    }
+
+    /// Kills the process of a host, and cancels a pending restart.
+    pub fn retire(&mut self, host: &str) {
+        self.schedule.retain(|_, action| !matches!(action, Action::Start(name) if name == host));
+        self.act(&Action::Kill(host.to_owned()));
     }
 
     /// Returns the host names of the replicas.
@@ -394,8 +414,11 @@ impl World {
                 let main = replica::run(network, clock, config, faults, told, trace);
                 self.machines[at].host.start(now, main)
             }
-            Runs::Node(node) => {
+            Runs::Node(_) | Runs::Worker => {
                 self.serial += 1;
+                let fixed = if let Runs::Node(node) = self.machines[at].runs { Some(node) } else { None };
+                let node =
+                    fixed.unwrap_or_else(|| automatic_id::new(worker::KEYSPACE, self.random.random()).0);
                 let process = Process::new(node, self.serial, name, clock);
                 self.processes.push(Arc::clone(&process));
                 let common = Common {
@@ -409,7 +432,12 @@ impl World {
                     grants: Arc::clone(&self.grants),
                     trace,
                 };
-                self.machines[at].host.start(now, process.run(network, common))
+                match fixed {
+                    Some(_) => self.machines[at].host.start(now, process.run(network, common)),
+                    None => self.machines[at]
+                        .host
+                        .start(now, worker::run(process, network, common, self.jobs.clone())),
+                }
             }
             Runs::Operator => {
                 let operator = Operator {

@@ -95,6 +95,13 @@ mod sampled {
         assert!(said.contains("sim_lane_suspicions 0 "), "{said}");
     }
 
+    /// Goal: a cluster heals without an operator, and its pools do not delay each other. Method: each scenario once.
+    #[test]
+    fn pools_heal_by_themselves() {
+        let (output, said) = sim(&["--from", "0", "--seeds", "8", "--healing"]);
+        assert!(output.status.success() && said.contains("0 of 8 seeds failed"), "{said}");
+    }
+
     /// Goal: each change meets every kind of fault. Method: the 16 seeds after those of `make test`. `METASRV_SIM_SEEDS` raises
     /// their number.
     #[test]

@@ -173,9 +173,14 @@ impl Apps {
         self.spawn(flags).joined().await
     }
 
+    /// Returns the file to which the applications append their calls.
+    pub fn log_file(&self) -> PathBuf {
+        self.directory.join("calls.jsonl")
+    }
+
     /// Returns the calls of one hook, in the order of their starts.
     pub fn calls(&self, hook: &str) -> Vec<Call> {
-        let text = std::fs::read_to_string(self.directory.join("calls.jsonl")).unwrap_or_default();
+        let text = std::fs::read_to_string(self.log_file()).unwrap_or_default();
         let mut calls: BTreeMap<(u64, u64), Call> = BTreeMap::new();
         let wanted = format!(r#""hook": "{hook}""#);
         // The last line may be incomplete.

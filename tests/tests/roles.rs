@@ -42,6 +42,7 @@ const CALLS: [(&str, &str); 9] = [
         READERS,
         "Admin/GetStatus Admin/ListMembers Admin/ListNodes Admin/ListRegions Inspection/InspectReplica Inspection/ReadLog \
          Keyspaces/Advise Operations/CheckStore Operations/ExplainRegion Operations/GetBalance Operations/GetFailover \
+         Operations/AssessKeyspace \
          Operations/InspectStore Operations/ListEvents Operations/ListProcedures Operations/AcceptLoss? \
          Operations/ConfirmRestore? Operations/DrainNode? Operations/Fencing? Operations/Rebalance? Operations/Recover?",
     ),

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod guarantees;
+mod healing;
 mod mistakes;
 
 use std::time::Duration;

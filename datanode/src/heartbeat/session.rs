@@ -259,7 +259,7 @@ impl SessionNode for DatanodeSession {
             }
             // A pushed message answers no request.
             if response.sequence != 0 || response.region_lease.is_some() {
-                shared.keeper.health.record_readiness(&response.not_ready);
+                shared.keeper.health.record_readiness(&response.not_ready, response.readiness_withdrawn);
             }
             if response.storage_checks_wanted {
                 shared.keeper.health.note_checks_wanted();

@@ -53,7 +53,7 @@ pub(crate) async fn run(shared: Arc<HeartbeatState>) {
 
 /// Makes one offer, and sends the pages that the replica requests. Returns the leader that the replica names.
 async fn offer(shared: &HeartbeatState, addr: &str) -> Option<String> {
-    let (client, mut page) = (&shared.client, None);
+    let (client, is_sidecar, mut page) = (&shared.client, shared.keeper.health.is_sidecar(), None);
     loop {
         let limit = if page.is_some() { PAGE_TIMEOUT } else { OFFER_TIMEOUT };
         let request = OfferStorageRequest {
@@ -63,8 +63,12 @@ async fn offer(shared: &HeartbeatState, addr: &str) -> Option<String> {
             installation: client.installation(),
             term: client.highest_term(),
             page,
+            is_sidecar,
         };
         let response = client.offer_storage(addr, request, limit).await.ok()?;
+        if is_sidecar {
+            client.follow_installation(response.replaces, response.installation);
+        }
         let rejection = match response.installation {
             own if own == client.installation() => None,
             _ if response.is_recoverable => Some(Rejection::Recoverable),
@@ -77,7 +81,8 @@ async fn offer(shared: &HeartbeatState, addr: &str) -> Option<String> {
         let Some(after) = response.list_after_region_id else {
             return Some(response.leader).filter(|leader| !leader.is_empty());
         };
-        page = Some(list(shared, after).await);
+        // A replica of an older release asks a sidecar too, and fails the recovery after an error.
+        page = Some(if is_sidecar { StoragePage::default() } else { list(shared, after).await });
     }
 }
 

@@ -3,6 +3,7 @@
 //! `heartbeat/storage_checks.rs` runs the checks. All times are Tokio's, so tests can use virtual time.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -11,9 +12,11 @@ use metasrv_proto::admin;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::lease::calls::CallLog;
 use crate::lease::requests::{FailingRegion, MAX_ERROR_BYTES, RequestLog};
 use crate::lease::truncate_error;
 use crate::lease::write_progress::WriteProgress;
+use crate::mutex::lock;
 
 /// Number of equal results in a row on which metasrv acts.
 pub(crate) const DECISIVE_CHECKS: u32 = 5;
@@ -55,6 +58,10 @@ pub struct WriteHealth {
 pub(crate) struct HealthTracker {
     state: Mutex<State>,
     pub(crate) requests: RequestLog,
+    /// `None` unless the datanode is a sidecar.
+    pub(crate) calls: Mutex<Option<CallLog>>,
+    /// Whether the datanode is an application that cannot serve without its keyspace.
+    pub(crate) needs_keyspace: AtomicBool,
     /// Notified when checks must run once a second, to end an idle wait.
     pub(crate) alerted: Notify,
     /// Notified when metasrv should get the evidence before the next scheduled heartbeat.
@@ -67,7 +74,8 @@ struct State {
     progress: WriteProgress,
     failing: BTreeMap<RegionId, FailingRegion>,
     has_passed_check: bool,
-    /// The leader's latest reason why this process is not ready. `None` before its first answer. Once empty, it stays so.
+    /// The leader's latest reason why this process is not ready. `None` before its first answer. Once empty, it stays so
+    /// unless the leader withdraws the readiness.
     not_ready: Option<String>,
     /// Time at which a region was last given up or failed to open.
     region_failed_at: Option<Instant>,
@@ -164,15 +172,19 @@ impl HealthTracker {
         self.changed.notify_one();
     }
 
+    pub(crate) fn is_sidecar(&self) -> bool {
+        lock(&self.calls).is_some()
+    }
+
     /// Returns whether heartbeats must ask the leader if this process is ready.
     pub(crate) fn awaits_readiness(&self) -> bool {
         self.state().not_ready.as_ref().is_none_or(|why| !why.is_empty())
     }
 
     /// Stores the leader's answer to that question.
-    pub(crate) fn record_readiness(&self, not_ready: &str) {
+    pub(crate) fn record_readiness(&self, not_ready: &str, is_withdrawn: bool) {
         let known = &mut self.state().not_ready;
-        if known.as_ref().is_none_or(|why| !why.is_empty()) {
+        if is_withdrawn || known.as_ref().is_none_or(|why| !why.is_empty()) {
             *known = Some(not_ready.to_owned());
         }
     }
@@ -265,6 +277,9 @@ impl HealthTracker {
 
     /// Returns the report for a heartbeat, or `None` if there is no storage check and nothing to report.
     pub(crate) fn report(&self, has_check: bool) -> Option<admin::WriteHealth> {
+        let (is_ready, needs_keyspace) =
+            (!self.awaits_readiness(), self.needs_keyspace.load(Ordering::Relaxed));
+        let calls = lock(&self.calls).as_ref().map(|calls| calls.report(is_ready));
         let state = self.state();
         let stuck = &state.progress.stuck;
         let checks = state.run.as_ref().map(|run| admin::StorageChecks {
@@ -283,16 +298,18 @@ impl HealthTracker {
             for_ms: failing.values().map(|it| it.since).min().map_or(0, elapsed_ms),
             error: first.error.clone(),
         });
-        (has_check || !stuck.is_empty() || !failing.is_empty() || requests_succeed).then(|| {
-            admin::WriteHealth {
+        (has_check || needs_keyspace || !stuck.is_empty() || !failing.is_empty() || requests_succeed).then(
+            || admin::WriteHealth {
+                calls,
+                needs_keyspace,
                 request_failures,
                 requests_succeed,
                 storage_checks: has_check.then(|| checks.unwrap_or_default()),
                 stuck_region_ids: stuck.iter().take(MAX_LISTED_REGIONS).map(|(region, _)| region.0).collect(),
                 stuck_regions: count(stuck.len()),
                 stuck_ms: stuck.iter().map(|(_, since)| *since).min().map_or(0, elapsed_ms),
-            }
-        })
+            },
+        )
     }
 }
 

@@ -143,6 +143,7 @@ impl<S: Shard> Node<S> {
         let heartbeats = heartbeats.map_err(Error::failed)?;
         let keeper = Arc::clone(heartbeats.keeper());
         keeper.index_ranges();
+        keeper.health.needs_keyspace.store(true, Ordering::Relaxed);
         server.keeper.get_or_init(|| Arc::downgrade(&keeper));
         heartbeats.start();
         wait_for_metasrv(&heartbeats, &client, &server).await?;

@@ -1,64 +1,140 @@
-//! Creates the sidecar's keyspace on request, and says in the log why a sidecar will get no regions.
+//! Creates the sidecar's keyspace: at the start with `--regions`, and again if metasrv has lost it.
+//!
+//! No storage of metasrv records a sidecar's keyspace, so `metactl recover` cannot bring it back. A recovery or a restore
+//! raises the term by [`RESTORE_TERM_MARGIN`] or changes the installation. A keyspace that disappears in any other way was
+//! dropped by an operator.
 
 use std::time::Duration;
 
-use metasrv_core::automatic_id::belongs_to;
-use metasrv_core::id::NodeId;
-use metasrv_proto::admin::CreateKeyspaceRequest;
-use tokio::time::sleep;
+use metasrv_core::keyspace::MAX_SIDECAR_REGIONS;
+use metasrv_core::recovery::RESTORE_TERM_MARGIN;
+use metasrv_proto::admin::{CreateKeyspaceRequest, ListKeyspacesResponse};
+use tokio::time::{Instant, sleep};
 
 use super::Config;
-use crate::ClientError;
+use crate::{ClientError, RegionAliveKeeper};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Waits until the keyspace has regions. Call this after metasrv has accepted the sidecar, so that new regions go to
-/// its storage.
-pub(super) async fn prepare(config: &Config) {
-    let (name, keyspaces) = (config.keyspace.as_str(), config.client.keyspaces());
-    let (mut regions, mut has_warned) = (config.initial_regions, false);
-    let owner = loop {
-        let located = keyspaces.locate(name, vec![Vec::new()]).await;
-        if let Some(route) = located.as_ref().ok().and_then(|located| located.routes.first()) {
-            break NodeId(route.node_id);
-        }
-        if let Err(ClientError::NotFound(_)) = located {
-            let why = match regions {
-                Some(count) => match keyspaces.create(request(config, count)).await {
-                    Ok(_) => continue,
-                    Err(error) => {
-                        regions = regions.filter(|_| {
-                            !matches!(error, ClientError::InvalidArgument(_) | ClientError::Refused(_))
-                        });
-                        format!("cannot create keyspace {name}: {error}")
-                    }
-                },
-                None => format!("keyspace {name} does not exist"),
-            };
-            // Another sidecar may have created it meanwhile.
-            if !has_warned && matches!(keyspaces.show(name).await, Err(ClientError::NotFound(_))) {
-                has_warned = true;
-                tracing::warn!("{why}. Run `metactl keyspace create {name} --hash`");
+/// Interval at which a ready sidecar reads the keyspace's regions and settings again.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The installation and the term that the sidecar knows.
+type Era = (u64, u64);
+
+/// What the sidecar knows about its keyspace.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum State {
+    /// The keyspace should be created.
+    Wanted,
+    /// The keyspace existed in this era.
+    Seen(Era),
+    /// An operator has dropped the keyspace in this installation.
+    Dropped(u64),
+}
+
+impl State {
+    /// Returns the state after the keyspace was found missing.
+    fn missing_in(self, (installation, term): Era) -> State {
+        // The margin is added to the term of a snapshot, which may be older than the one that was seen.
+        match self {
+            State::Seen((same, before))
+                if same == installation && term.saturating_sub(before) < RESTORE_TERM_MARGIN / 2 =>
+            {
+                State::Dropped(same)
             }
+            State::Dropped(same) if same == installation => self,
+            _ => State::Wanted,
         }
-        sleep(RETRY_INTERVAL).await;
-    };
-    if belongs_to(NodeId(config.client.member_id()), name) && !belongs_to(owner, name) {
-        tracing::warn!(
-            "keyspace {name} has regions on datanode {owner}. If that is no sidecar, they can never move here. To \
-             discard their data and start again, run `metactl keyspace drop {name}`, and then `metactl keyspace create \
-             {name} --hash` while this sidecar runs"
-        );
     }
 }
 
-fn request(config: &Config, regions: u32) -> CreateKeyspaceRequest {
-    CreateKeyspaceRequest {
-        name: config.keyspace.clone(),
+/// Runs until it is dropped. Call this after metasrv has accepted the sidecar, so that new regions go to its storage.
+pub(super) async fn maintain(config: &Config, keeper: &RegionAliveKeeper) {
+    let (name, keyspaces) = (config.keyspace.as_str(), config.client.keyspaces());
+    let era = || (config.client.installation(), config.client.highest_term());
+    let mut request = config.initial_regions.map(|regions| CreateKeyspaceRequest {
         hashed: true,
         regions,
+        ..new_request(config, "a sidecar has started with --regions")
+    });
+    let (mut state, mut logged) = (State::Wanted, String::new());
+    loop {
+        let (asked_in, obstacle) = (era(), keeper.readiness_obstacle());
+        match keyspaces.show(name).await {
+            Ok(shown) => {
+                if let Some(copy) = copy_request(config, shown) {
+                    (request, state) = (Some(copy), State::Seen(asked_in));
+                    let refresh_at = Instant::now() + REFRESH_INTERVAL;
+                    while Instant::now() < refresh_at
+                        && era() == asked_in
+                        && keeper.readiness_obstacle() == obstacle
+                    {
+                        sleep(RETRY_INTERVAL).await;
+                    }
+                    continue;
+                }
+            }
+            // A replica on an emptied store responds too. Only a leader that accepts this sidecar shows a drop.
+            Err(ClientError::NotFound(_))
+                if state == State::Wanted || config.client.ask_leader().await.is_ok() =>
+            {
+                state = state.missing_in(era());
+                let why = match request.clone().filter(|_| state == State::Wanted) {
+                    None => Some(format!("keyspace {name} does not exist")),
+                    Some(request) => keyspaces
+                        .create(request)
+                        .await
+                        .err()
+                        .map(|error| format!("cannot create keyspace {name}: {error}")),
+                };
+                // Another sidecar may have created it meanwhile.
+                if let Some(why) = why.filter(|why| *why != logged)
+                    && matches!(keyspaces.show(name).await, Err(ClientError::NotFound(_)))
+                {
+                    tracing::warn!("{why}. Run `metactl keyspace create {name} --hash`");
+                    logged = why;
+                }
+            }
+            Err(_) => {}
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+fn new_request(config: &Config, reason: &str) -> CreateKeyspaceRequest {
+    CreateKeyspaceRequest {
+        name: config.keyspace.clone(),
         cluster_id: config.client.config().cluster_id,
-        reason: "a sidecar has started with --regions".to_owned(),
+        reason: reason.to_owned(),
+        by_sidecar: true,
         ..CreateKeyspaceRequest::default()
+    }
+}
+
+/// Returns the request that creates a keyspace like the shown one, unless that is being created or dropped.
+fn copy_request(config: &Config, mut shown: ListKeyspacesResponse) -> Option<CreateKeyspaceRequest> {
+    let keyspace = shown.keyspaces.pop().filter(|it| !it.incomplete)?;
+    let mut request = new_request(config, "a sidecar has outlived the metadata");
+    (request.hashed, request.settings) = (keyspace.hashed, keyspace.settings);
+    if keyspace.hashed {
+        request.regions = u32::try_from(shown.routes.len().min(MAX_SIDECAR_REGIONS)).ok()?;
+    } else {
+        let step = shown.routes.len().div_ceil(MAX_SIDECAR_REGIONS).max(1);
+        request.bounds =
+            shown.routes.into_iter().step_by(step).skip(1).filter_map(|it| Some(it.range?.start)).collect();
+    }
+    Some(request)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lost_keyspace_is_created_again_and_a_dropped_one_is_not() {
+        let (seen, recovered) = (State::Seen((7, 3)), (7, 4 + RESTORE_TERM_MARGIN));
+        assert_eq!((seen.missing_in(recovered), seen.missing_in((8, 3))), (State::Wanted, State::Wanted));
+        assert_eq!(seen.missing_in((7, 5)).missing_in(recovered), State::Dropped(7));
     }
 }

@@ -143,6 +143,8 @@ impl Sidecar {
         let heartbeats = HeartbeatTask::try_new(options.with_keyspaces([&config.keyspace]))
             .map_err(|it| it.to_string())?;
         heartbeats.keeper().index_ranges();
+        // Without the port for `/ready`, no rollout waits for the result of a trial.
+        heartbeats.keeper().act_as_sidecar(config.has_work && status.is_some());
         host.keeper.get_or_init(|| Arc::downgrade(heartbeats.keeper()));
 
         let find_kind = Box::new(|| std::future::ready(Some(KeyspaceKind::Hash)).boxed());
@@ -187,7 +189,7 @@ impl Sidecar {
                 addr = config.addr,
                 "the sidecar has joined the cluster"
             );
-            keyspace::prepare(config).await;
+            keyspace::maintain(config, self.heartbeats.keeper()).await;
         };
         let end = tokio::select! {
             end = self.heartbeats.ended() => end,

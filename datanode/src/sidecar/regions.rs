@@ -39,7 +39,7 @@ const START_MARGIN: Duration = Duration::from_millis(1_500);
 /// The part of the lease that is kept for killing the application.
 const KILL_MARGIN: Duration = Duration::from_millis(500);
 
-/// Interval at which a running call replaces its guard with a later one.
+/// Interval at which a running call renews its guard.
 const RENEW_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Time for reading a response that has arrived while this process was paused, before a call counts as late.
@@ -160,10 +160,14 @@ impl Host {
             || !self.config.has(Rule::WorkNeedsMargin)
     }
 
-    /// Replaces a guard with a later one of the same epoch, if the region is still writable.
+    /// Gives a guard the deadline of the current lease, if the region is still writable under the same epoch.
     pub fn renew(&self, guard: &mut WriteGuard) {
         let later = self.keeper().and_then(|keeper| keeper.write_guard(guard.region()).ok());
-        if let Some(later) = later.filter(|later| later.epoch() == guard.epoch()) {
+        let Some(later) = later.filter(|later| later.epoch() == guard.epoch()) else { return };
+        // A hook that does not return must show as a stuck write. A client's request may be a long poll.
+        if lock(&self.running).contains_key(&(guard.region(), guard.epoch())) {
+            guard.extend(later);
+        } else {
             *guard = later;
         }
     }
@@ -282,6 +286,13 @@ impl Host {
                 None => Error::failed(error),
             });
             self.metrics.observe(Operation::Load, began, error.as_ref());
+            // A refused epoch is no fault of the application, and only `work` shows that a worker works.
+            let counts = opened
+                .as_ref()
+                .map_or_else(|error| error.storage_epoch.is_none(), |()| !self.config.has_work);
+            if let Some(keeper) = self.keeper().filter(|_| counts) {
+                keeper.record_call(id, began, opened.as_ref().err().map(|error| error.message.as_str()));
+            }
             opened?;
         }
         lock(&self.regions).insert(id, Arc::clone(&region));

@@ -71,6 +71,9 @@ async fn work(host: &Host, region: &Region) -> Option<Result<Worked, String>> {
         }
         Err(why) => Some(Error::failed(why)),
     };
+    if worked != Ok(Worked::Refused) {
+        keeper.record_call(region.id, began, worked.as_ref().err().map(String::as_str));
+    }
     host.metrics.observe(Operation::Work, began, error.as_ref());
     crate::shard::error::record_outcome(request, error.as_ref());
     Some(worked)

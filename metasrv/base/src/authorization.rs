@@ -6,6 +6,7 @@
 //! | `Supervisor` | the datanode whose process the report is about |
 //! | `Replica` | replicas |
 //! | `Admin`, `Operations`, `Inspection`; `Keyspaces` except `List` and `Locate` | operators; replicas, for calls that their consoles relay; the method's [`Audience`] |
+//! | `Keyspaces.Create` | also a sidecar, for its own keyspace |
 //! | `Overview` | operators, viewers and replicas |
 //! | `AskLeader`, `Routes`, `Keyspaces.List` and `Locate`, health, reflection | any client with a certificate |
 //!
@@ -29,7 +30,7 @@ use crate::metrics::Metrics;
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The operators' methods that change nothing.
-const READING_METHODS: [&str; 14] = [
+const READING_METHODS: [&str; 15] = [
     "Admin/GetStatus",
     "Admin/ListMembers",
     "Admin/ListNodes",
@@ -37,6 +38,7 @@ const READING_METHODS: [&str; 14] = [
     "Inspection/InspectReplica",
     "Inspection/ReadLog",
     "Keyspaces/Advise",
+    "Operations/AssessKeyspace",
     "Operations/CheckStore",
     "Operations/ExplainRegion",
     "Operations/GetBalance",
@@ -193,6 +195,24 @@ impl Authorizer {
             Some(keyspace) => Ok(Some(keyspace)),
             None => self.require_node(peer, node).map(|()| None),
         }
+    }
+
+    /// Allows operators, and the sidecars of this keyspace. Returns whether the client is only a sidecar.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED` for any other client.
+    pub fn require_admin_or_sidecar(
+        &self,
+        peer: &Peer,
+        cluster: u64,
+        keyspace: &str,
+    ) -> Result<bool, Status> {
+        let is_sidecar =
+            |it: &Identity| !it.is_admin() && it.sidecar_keyspaces(cluster).any(|name| name == keyspace);
+        if self.refusals.is_some() && peer.0.as_deref().is_some_and(is_sidecar) {
+            return Ok(true);
+        }
+        self.require_admin(peer).map(|()| false)
     }
 
     fn admit(&self, peer: &Peer, wanted: &str, fits: impl Fn(&Identity) -> bool) -> Result<(), Status> {

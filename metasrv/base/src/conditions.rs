@@ -198,7 +198,8 @@ kinds! {
     /// test write to its storage, and reads it. Failing requests in most of its regions have the same effect.
     NodeImpaired = "node_impaired" Warning
         "datanode is impaired"
-        "Restore the datanode's access to its storage, or stop the datanode so that its regions fail over.";
+        "Restore the datanode's access to its storage, or stop the datanode so that its regions fail over. \
+         For a sidecar, fix the application's error, or roll its release back.";
     /// A region has writes in flight on its datanode, but no write has finished for five seconds.
     WritesStuck = "writes_stuck" Warning
         "datanode has stuck writes"
@@ -270,6 +271,18 @@ kinds! {
         "region is quarantined"
         "Fix the cause, for example with more memory for the datanodes. Then run `metactl region retry`, or wait for \
          the next automatic retry.";
+    /// An application is connected, but its keyspace does not exist, so all its requests fail.
+    KeyspaceMissing = "keyspace_missing" Bad
+        "keyspace of an application does not exist"
+        "If the application is no longer needed or has a mistyped keyspace, stop it. If a restore has lost the keyspace \
+         of a service on the shard layer, use `metactl recover`. Otherwise create the keyspace, \
+         without --hash if the application needs key ranges.";
+    /// An application is connected, but its keyspace has regions on the storage of other datanodes. That happens if the
+    /// keyspace is created before the application first starts.
+    KeyspaceMisplaced = "keyspace_misplaced" Bad
+        "keyspace of an application is on another storage"
+        "A region never leaves its storage. If the keyspace holds no data that you need, run `metactl keyspace drop` \
+         and then `metactl keyspace create` while the application runs. Otherwise give the application another keyspace.";
     /// A member of etcd does not respond, while others do. One more failure may cost etcd its majority.
     EtcdMemberDown = "etcd_member_down" Warning
         "etcd member does not respond"
@@ -312,6 +325,10 @@ impl Kind {
             Kind::OutsideZones => {
                 let keyspace = shell::quote(subject.strip_prefix("keyspace ")?);
                 Some(format!("metactl keyspace set {keyspace} --zones any"))
+            }
+            Kind::KeyspaceMissing => {
+                let keyspace = shell::quote(subject.strip_prefix("keyspace ")?);
+                Some(format!("metactl keyspace create {keyspace} --hash"))
             }
             Kind::StorageDown => Some("metactl failover resume --for 10m".to_owned()),
             Kind::InstallationMissing => Some("metactl recover".to_owned()),

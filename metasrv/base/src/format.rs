@@ -115,6 +115,14 @@ pub fn sharding_mode_name(auto: AutoSharding) -> &'static str {
     }
 }
 
+/// Names a sidecar, as in `rooms@web-1`, with the first of `hosts` that is set. Returns `None` unless the datanode serves
+/// one keyspace, whose name is also the id of its storage.
+pub fn sidecar_name(keyspaces: &[String], storage: &str, hosts: [&str; 3]) -> Option<String> {
+    const MAX_HOST_CHARS: usize = 63;
+    let host = hosts.into_iter().find(|host| !host.is_empty()).unwrap_or_default();
+    (keyspaces == [storage]).then(|| format!("{storage}@{host:.MAX_HOST_CHARS$}"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,6 +8,7 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
+use metasrv_base::conditions::Kind;
 use metasrv_core::guard::Rule;
 use metasrv_core::guard::switch::holds;
 use metasrv_core::time::BootTime;
@@ -151,6 +152,7 @@ impl Controller {
         let count_due = monitors.fleet_health.tick(cx, now);
         monitors.reachability.tick(cx, now);
         monitors.impairment.tick(cx, now);
+        monitors.applications.tick(cx, procedures, now);
         monitors.capacity.tick(cx, now);
         monitors.recovery.tick(cx, now);
         monitors.take_overs.tick(cx, procedures, now);
@@ -164,13 +166,18 @@ impl Controller {
     }
 }
 
-/// Resets the leader's gauges when the loop exits. Otherwise a former leader would export stale values.
+/// Resets the leader's gauges, and its bad conditions about regions, when the loop exits. Otherwise a former leader
+/// would report faults that have ended.
 struct GaugeReset(Arc<Leader>);
 
 impl Drop for GaugeReset {
     fn drop(&mut self) {
         self.0.reset_gauges();
         self.0.metrics().lane_nodes.set(0);
+        for kind in [Kind::KeyspaceMissing, Kind::KeyspaceMisplaced, Kind::OpeningsFail, Kind::StorageMissing]
+        {
+            self.0.metrics().found.clear_all(kind);
+        }
     }
 }
 

@@ -79,8 +79,8 @@ pub const SILENCE_GRACE_PERIOD: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub struct Failover {
     plan_at: BootTime,
-    /// The affected datanodes at the last plan, and whether the brake was paused. A change triggers a plan at
-    /// once.
+    /// The datanodes whose regions could move at the last plan, and whether others were held. A change triggers a plan
+    /// at once.
     last_inputs: Option<(BTreeSet<NodeKey>, bool)>,
     /// The last region that the previous plan examined. `None` if that plan reached the end.
     cursor: Option<(NodeKey, RegionId)>,
@@ -92,8 +92,8 @@ pub struct Failover {
     /// The time until which each region is not failed over, because an operator is accepting its loss.
     held_until: BTreeMap<RegionId, BootTime>,
     report_at: BootTime,
-    /// Storages that were reported as missing. Cleared once no region waits.
-    missing_storages: BTreeSet<String>,
+    /// Storages that were reported as missing, each with a region that needs it, and that region's datanode.
+    missing_storages: BTreeMap<String, (NodeKey, RegionId)>,
     /// Cached placement of each cluster's groups. Counting them for each plan would make a failover
     /// quadratic.
     groups: BTreeMap<ClusterId, CountedGroups>,
@@ -198,6 +198,14 @@ impl Failover {
         }
         let mut gone = cx.lost_nodes.clone();
         gone.extend(cx.leader.nodes().nodes_with_unserved_regions());
+        self.missing_storages.retain(|storage, (node, region)| {
+            let is_waiting = gone.contains(node)
+                && cx.leader.nodes().get(node).is_some_and(|it| it.regions.contains_key(region));
+            if !is_waiting {
+                cx.leader.metrics().found.clear(Kind::StorageMissing, storage);
+            }
+            is_waiting
+        });
         if gone.is_empty() {
             self.waiting.clear();
             cx.stranded_nodes.clear();
@@ -206,22 +214,14 @@ impl Failover {
                 self.isolated.clear();
                 self.groups.clear();
             }
-            for storage in std::mem::take(&mut self.missing_storages) {
-                cx.leader.metrics().found.clear(Kind::StorageMissing, &storage);
-            }
             return;
         }
-        if now < self.retry_timer.until() || cx.is_brake_undecided {
+        if now < self.retry_timer.until() {
             return;
         }
-        let verdict = cx.brake_decision(now);
-        let is_paused = matches!(verdict, BrakeDecision::Paused { .. });
-        let inputs = (gone, is_paused);
-        // While failovers are paused, a plan only explains the wait, and it scans all datanodes. With more than one
-        // page of regions, neither the next page nor a returning datanode is a reason to plan early.
-        let is_explaining = is_paused && self.cursor.is_some() && matches!(self.last_inputs, Some((_, true)));
-        let changed = !is_explaining && self.last_inputs.as_ref() != Some(&inputs);
-        if !changed && now < self.plan_at {
+        let held = targets::remove_held(cx, &mut gone, now);
+        let inputs = (gone, !held.is_empty());
+        if self.last_inputs.as_ref() == Some(&inputs) && now < self.plan_at {
             return;
         }
         if self.cursor.is_none() {
@@ -229,49 +229,55 @@ impl Failover {
         }
         self.plan_at = now + if cx.doubted_nodes.is_empty() { REPLAN_INTERVAL } else { TICK_INTERVAL };
         if !cx.settings.maintenance() {
-            self.plan_page(cx, &inputs.0, &verdict, now);
+            self.plan_page(cx, &inputs.0, &held, now);
         }
         self.last_inputs = Some(inputs);
     }
 
     /// Plans for as many regions as the brake allows, plus [`MAX_WAITING_REGIONS`] to explain the wait. The
     /// next plan continues after them, so the cost of a plan does not grow with the number of remaining
-    /// regions.
-    fn plan_page(
-        &mut self,
-        cx: &mut Context,
-        gone: &BTreeSet<NodeKey>,
-        verdict: &BrakeDecision,
-        now: BootTime,
-    ) {
-        let mut budget = MAX_WAITING_REGIONS.saturating_add(match verdict {
+    /// regions. The last page also explains the wait of the `held` datanodes.
+    fn plan_page(&mut self, cx: &mut Context, gone: &BTreeSet<NodeKey>, held: &[NodeKey], now: BootTime) {
+        let mut budget = MAX_WAITING_REGIONS.saturating_add(match cx.brake_decision(None, now) {
             BrakeDecision::Paused { .. } => 0,
-            BrakeDecision::Proceed { at_most } | BrakeDecision::ReapedOnly { at_most, .. } => *at_most,
+            BrakeDecision::Proceed { at_most } | BrakeDecision::ReapedOnly { at_most, .. } => at_most,
         });
         let begin = self.cursor.take();
         let nodes = gone.iter().filter(|node| begin.is_none_or(|(last, _)| **node >= last));
-        let mut clusters: BTreeMap<(ClusterId, bool), Vec<LostNodeSnapshot>> = BTreeMap::new();
+        let mut page = Vec::new();
         for key in nodes {
             let after = begin.filter(|(last, _)| last == key).map(|(_, region)| region);
             let Some(lost) = self.snapshot_node(cx, key, after, budget, now) else { continue };
             budget = budget.saturating_sub(lost.regions.len());
             let last = lost.regions.last().map(|last| (*key, last.region));
-            clusters.entry((key.cluster, lost.is_fenced)).or_default().push(lost);
+            page.push(lost);
             if budget == 0 {
-                self.cursor = last;
-                if !matches!(verdict, BrakeDecision::Paused { .. }) {
-                    self.plan_at = now;
-                }
+                (self.cursor, self.plan_at) = (last, now);
                 break;
             }
+        }
+        budget = budget.min(MAX_WAITING_REGIONS);
+        for key in held {
+            let Some(lost) = self.snapshot_node(cx, key, None, budget, now).filter(|_| budget > 0) else {
+                continue;
+            };
+            budget = budget.saturating_sub(lost.regions.len());
+            page.push(lost);
         }
         if begin.is_some() && self.cursor.is_none() {
             // This plan reached the end, so the next one starts from the first region.
             self.plan_at = now;
         }
-        for ((cluster, _), lost) in clusters {
+        // Each plan scans all datanodes, so the pools whose brakes are released share one.
+        let mut plans: BTreeMap<_, Vec<LostNodeSnapshot>> = BTreeMap::new();
+        for lost in page {
+            let engaged =
+                cx.pool_of(&lost.key).filter(|key| cx.pools.get(key).is_some_and(|it| it.is_engaged()));
+            plans.entry((lost.key.cluster, lost.is_fenced, engaged)).or_default().push(lost);
+        }
+        for ((cluster, _, pool), lost) in plans {
             // The failovers of the previous plan count against the brake's limit.
-            let verdict = cx.brake_decision(now);
+            let verdict = cx.brake_decision(pool.as_ref(), now);
             self.plan_cluster(cx, cluster, &lost, &verdict, now);
         }
     }
@@ -306,6 +312,7 @@ impl Failover {
         let no_groups = BTreeMap::new();
         let restarting = cx.settings.restarting_nodes(cluster, now);
         let mut successors = cx.leader.successors(cluster, held.iter().flatten().map(|held| held.region));
+        targets::prefer_proven(cx, lost, &candidates, &mut successors);
         let retried = targets::prefer_untried(cx, lost, &candidates, &mut successors);
         let situation = Situation {
             gone: &gone,
@@ -336,7 +343,7 @@ impl Failover {
                 );
                 let storage = format!("storage {storage}");
                 cx.leader.raise_condition(Kind::StorageMissing, &storage, &what, now);
-                self.missing_storages.insert(storage);
+                self.missing_storages.insert(storage, (node, region));
             }
         }
         let changes: Vec<(RouteChange, String)> =

@@ -203,11 +203,8 @@ impl FailoverBrake {
         }
         let Some(mut engaged) = self.engaged else { return };
         engaged.health = health;
-        engaged.calm_since = if health.silent <= self.resume_threshold(health) {
-            Some(engaged.calm_since.unwrap_or(now))
-        } else {
-            None
-        };
+        engaged.calm_since =
+            if self.is_calm(health) { Some(engaged.calm_since.unwrap_or(now)) } else { None };
         let calm = engaged.calm_since.is_some_and(|since| now.since(since) >= self.limits.calm);
         self.engaged = (!calm).then_some(engaged);
     }
@@ -258,6 +255,25 @@ impl FailoverBrake {
         }
         let Stalled { late, until } = self.stalled.filter(|stalled| now < stalled.until)?;
         Some(PauseReason::Stalled { late, until })
+    }
+
+    /// Returns whether few enough nodes are silent for the brake to release.
+    pub(crate) fn is_calm(&self, health: FleetHealth) -> bool {
+        health.silent <= self.resume_threshold(health)
+    }
+
+    /// Releases the brake without waiting for [`Limits::calm`].
+    pub(crate) fn release(&mut self) {
+        self.engaged = None;
+    }
+
+    pub(crate) fn is_engaged(&self) -> bool {
+        self.engaged.is_some()
+    }
+
+    /// Returns a brake with the operator's command and the stall of this one, and the counts of `counting`.
+    pub(crate) fn with_counts_of(&self, counting: &FailoverBrake) -> FailoverBrake {
+        FailoverBrake { engaged: counting.engaged, ..self.clone() }
     }
 
     fn resume_threshold(&self, health: FleetHealth) -> usize {

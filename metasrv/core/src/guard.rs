@@ -162,6 +162,11 @@ rules! {
         CrashesQuarantine = "a region is held back after two processes have died while they opened it",
         UnreachedPortCounts = "a port that has never worked counts against its datanode if the leader reaches other ports",
         ExemptStorageWaits = "the regions of a storage that is exempt from fencing mode keep the lease rules",
+        PoolsAreApart = "the brake counts the datanodes of each storage apart from all others",
+        ReplacementsCancel = "a datanode that joins a pool cancels one that fell silent before, in the brake's count",
+        SiblingsMustWork = "a region's back-off grows only if most other regions of its pool work",
+        FailingWorkerIsRelieved = "a sidecar whose calls fail while another's succeed loses its regions and its readiness",
+        NewWorkerIsTried = "a new worker is ready only after a work call has succeeded, if other workers succeed",
     }
     /// Rules whose removal ordinary tests detect.
     TESTS {
@@ -180,6 +185,11 @@ rules! {
         RecentLossesCount = "the brake counts a lost datanode for a whole lease, even if its regions have moved",
         TargetIsHeard = "no region fails over to a datanode whose stream has ended or whose heartbeat is overdue",
         SettlingIsLimited = "a cluster that has not recovered from a series of faults for 10 s is unhealthy, even if each fault is short",
+        AutomaticIdsExpire = "the brake stops counting an automatic id after 45 s of silence",
+        ExitPassesBrake = "the regions of a process that is proven to have exited fail over while the brake is engaged",
+        RecoveryIsShared = "if several regions of a pool kill processes, the recovery of one ends the back-off of the others",
+        SearchIsLimited = "suspects that have waited 12 s for their batches are opened together",
+        CallsMustOverlap = "a sidecar's failures count as its own only if another's calls succeeded at the same time",
     }
     /// Rules that the interruption test checks on a real storage.
     INTERRUPTIONS {

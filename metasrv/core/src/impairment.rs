@@ -5,13 +5,18 @@
 //! its port, or failing requests in most of its regions. [`Guards`] decides whether its regions may leave, and
 //! [`crate::failover::plan_evacuation`] plans their failovers.
 //!
+//! A sidecar runs no storage checks. Its [`Calls`] take their place.
+//!
 //! Stuck writes are only reported. If a storage is down for all, an idle datanode has none, and would attract
 //! every region.
 
+mod calls;
 mod guards;
 
 use std::time::Duration;
 
+#[doc(hidden)]
+pub use calls::Calls;
 pub use guards::{Decision, Guards, Hold, Member, Outage};
 
 use crate::guard::switch::holds;
@@ -161,6 +166,8 @@ pub struct Fault {
 pub struct Vitals {
     /// `None` if the datanode's process does not check its storage.
     checks: Option<Run>,
+    /// `None` unless the datanode is a sidecar.
+    calls: Option<Calls>,
     /// Whether one of the last five checks failed.
     has_failed_check: bool,
     probes: Run,
@@ -186,6 +193,7 @@ impl Vitals {
     /// The state of a datanode about which nothing is known.
     pub const UNKNOWN: Vitals = Vitals {
         checks: None,
+        calls: None,
         has_failed_check: false,
         probes: Run::NONE,
         previous_probe_at: BootTime::ZERO,
@@ -204,6 +212,18 @@ impl Vitals {
         self.has_failed_check = checks
             .is_some_and(|run| run.failures() > 0 || (self.has_failed_check && run.count < DECISIVE_RUN));
         self.update_probation(now);
+    }
+
+    /// Records the calls in a sidecar's heartbeat.
+    #[doc(hidden)]
+    pub fn record_calls(&mut self, calls: Option<Calls>) {
+        self.calls = calls;
+    }
+
+    /// Returns the calls of a sidecar, or `None` for another datanode.
+    #[doc(hidden)]
+    pub fn calls(&self) -> Option<Calls> {
+        self.calls
     }
 
     /// Records the result of a port probe that began at `at`.
@@ -299,6 +319,9 @@ impl Vitals {
         let fails = |Run { since, latest, .. }, is_port, is_requests| {
             Service::Fails(Fault { is_port, is_requests, since, latest })
         };
+        if let Some(calls) = self.calls.filter(Calls::keep_failing) {
+            return fails(calls.run, false, true);
+        }
         match (self.checks, self.requests) {
             (Some(checks), _) if checks.failures() >= DECISIVE_RUN => fails(checks, false, false),
             _ if self.port_failures() >= DECISIVE_RUN => fails(self.probes, true, false),
@@ -314,10 +337,11 @@ impl Vitals {
         if let Service::Fails(fault) = self.can_serve() { Some(fault) } else { None }
     }
 
-    /// Returns whether the datanode may receive regions. A datanode without storage checks always may, so that
-    /// programs written for earlier versions behave as before.
+    /// Returns whether the datanode may receive regions. One that reports neither checks nor calls always may,
+    /// so that programs written for earlier versions behave as before.
     pub fn fitness(&self) -> Fitness {
         match self.fault() {
+            _ if self.calls.is_some_and(|calls| calls.keep_failing()) => Fitness::FailsRequests,
             _ if self.checks.is_none() => Fitness::Sound,
             Some(Fault { is_port: true, .. }) => Fitness::Unreachable,
             Some(Fault { is_requests: true, .. }) => Fitness::FailsRequests,
@@ -332,10 +356,13 @@ impl Vitals {
         self.has_failed_check
     }
 
-    /// Returns whether a recent storage check failed, or two probes that count, or the requests. One probe may
-    /// fail because the leader is busy.
+    /// Returns whether a recent storage check failed, or two probes that count, or the requests or calls. One
+    /// probe may fail because the leader is busy.
     pub fn is_failing(&self) -> bool {
-        self.has_failed_check || self.port_failures() > 1 || self.requests.is_some()
+        self.has_failed_check
+            || self.calls.is_some_and(|calls| calls.run.failed)
+            || self.port_failures() > 1
+            || self.requests.is_some()
     }
 
     /// Returns whether the datanode has shown, since `fault` began on another datanode, that it does not share

@@ -19,6 +19,10 @@ pub const HASH_BYTES: usize = 8;
 /// Maximum number of regions with which a keyspace can be created.
 pub const MAX_INITIAL_REGIONS: usize = 10_000;
 
+/// Maximum number of regions with which a sidecar's certificate creates its keyspace.
+#[doc(hidden)]
+pub const MAX_SIDECAR_REGIONS: usize = 1_024;
+
 /// Maximum length of a keyspace name, in bytes.
 const MAX_NAME_BYTES: usize = 63;
 

@@ -40,6 +40,8 @@ pub mod opening;
 pub mod out_of_space;
 pub mod pacing;
 pub mod placement;
+#[doc(hidden)]
+pub mod pool;
 pub mod procedure;
 #[doc(hidden)]
 pub mod quarantine;

@@ -17,8 +17,16 @@
 //! A region that a process has named as the only suspect for its death gets its strikes back if the next process does the
 //! same within [`RELAPSE_TIME`].
 //!
-//! If processes also die without the region, its strikes may be chance. The region is then *excused*: its back-off
-//! returns to the first step, at most [`MAX_EXCUSES`] times.
+//! A region is judged against its *siblings*, the other regions of its [pool](crate::pool):
+//!
+//! - Its back-off grows only if over two siblings work for each one that is held too. Otherwise the cause is likely
+//!   a common one, such as a database that is down.
+//! - If a sibling is held for another crash, the two may share a cause. The recovery of one then *excuses* the other,
+//!   which is opened at once.
+//! - If processes also die without any suspect, the region's strikes may be chance. That excuses it too, and its back-off
+//!   returns to the first step.
+//!
+//! A region is excused at most [`MAX_EXCUSES`] times.
 
 mod failures;
 
@@ -58,6 +66,9 @@ const SUSPECT_STRIKES: u32 = 2;
 /// Time after which an unfinished load no longer delays the next batch.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Time after a crash from which its remaining suspects share one batch, so that intact regions return soon.
+const SEARCH_TIME: Duration = Duration::from_secs(12);
+
 /// Time after which a region that no process loads is forgotten.
 const FORGET_AFTER: Duration = Duration::from_secs(600);
 
@@ -77,12 +88,16 @@ pub struct Victim {
     pub bytes: u64,
     /// The latest time at which the process is known to have run.
     pub alive_at: BootTime,
+    /// A number that identifies the datanode's pool.
+    pub pool: u64,
+    /// Number of the pool's regions that worked until the death, and that no earlier death has made suspect.
+    pub working_regions: usize,
 }
 
 impl Victim {
     /// Creates the description of a process about which nothing more is known.
     pub fn new(node: NodeKey) -> Victim {
-        Victim { node, bytes: 0, alive_at: BootTime::ZERO }
+        Victim { node, bytes: 0, alive_at: BootTime::ZERO, pool: 0, working_regions: usize::MAX }
     }
 }
 
@@ -171,6 +186,8 @@ pub struct CrashRecord {
     pub level: u32,
     /// The region's current step.
     pub phase: Phase,
+    /// Whether the last death was in an earlier term, so that its victim and its time are unknown.
+    pub is_inherited: bool,
     /// Ranks the suspects of one crash: an unfinished load, then the size, then the end of the load.
     suspicion: (bool, u64, Option<BootTime>),
     /// Whether the first victim had loaded the region and reported a size, and no victim had more than [`SMALL_BYTES`].
@@ -183,6 +200,10 @@ pub struct CrashRecord {
     is_excused: bool,
     /// Number of back-offs that an excuse has shortened.
     excuses: u32,
+    /// See [`Victim::pool`].
+    pool: u64,
+    /// Whether a sibling was held for a crash without this region.
+    may_share_cause: bool,
 }
 
 impl CrashRecord {
@@ -191,7 +212,7 @@ impl CrashRecord {
         !matches!(self.phase, Phase::Admitted { .. })
     }
 
-    fn new(node: NodeKey, now: BootTime) -> CrashRecord {
+    fn new(Victim { node, pool, .. }: Victim, now: BootTime) -> CrashRecord {
         CrashRecord {
             node,
             target: None,
@@ -206,6 +227,9 @@ impl CrashRecord {
             was_missed: false,
             is_excused: false,
             excuses: 0,
+            pool,
+            may_share_cause: false,
+            is_inherited: false,
         }
     }
 
@@ -227,6 +251,27 @@ impl CrashRecord {
             self.excuses = self.excuses.saturating_add(1);
             self.hold(1, self.died_at);
         }
+    }
+
+    /// Notes that a sibling has recovered. Returns whether that has ended the region's wait.
+    fn share_recovery(&mut self, now: BootTime) -> bool {
+        if !std::mem::take(&mut self.may_share_cause) || !self.is_waiting() || self.excuses >= MAX_EXCUSES {
+            return false;
+        }
+        // With one strike left, the next crash holds the region again.
+        (self.strikes, self.level, self.excuses) = (1, 0, self.excuses.saturating_add(1));
+        self.phase = Phase::Admitted { since: now, loaded_at: None };
+        true
+    }
+
+    /// Returns whether the region was held, or was a suspect whose load or call did not finish.
+    fn was_blamed(&self) -> bool {
+        self.level > 0 || (self.strikes >= SUSPECT_STRIKES && self.suspicion.0)
+    }
+
+    /// Returns whether a region that was never held has waited too long for its batch.
+    fn is_overdue(&self, now: BootTime) -> bool {
+        self.level == 0 && now.since(self.died_at) >= SEARCH_TIME && Safeguard::SearchIsLimited.is_enabled()
     }
 
     /// Applies an observation. Returns whether the record is still needed.
@@ -286,6 +331,18 @@ impl<K: Copy + Ord> Crashes<K> {
         self.records.get(key).is_some_and(CrashRecord::is_waiting)
     }
 
+    /// Returns the pool of each region that has a strike, or may get its strikes back.
+    pub fn suspect_pools(&self, now: BootTime) -> impl Iterator<Item = u64> {
+        let survived =
+            self.survived.values().filter(move |(_, until)| now < *until).map(|(record, _)| record);
+        self.records.values().chain(survived).filter(|record| record.strikes > 0).map(|record| record.pool)
+    }
+
+    /// Returns whether the region would get its strikes back if it crashed another process now.
+    pub fn may_relapse(&self, key: &K, now: BootTime) -> bool {
+        self.survived.get(key).is_some_and(|(_, until)| now < *until)
+    }
+
     /// Records the death of a process with the regions that it had. Returns the region that is held for it, if any.
     pub fn record_death(
         &mut self,
@@ -293,7 +350,7 @@ impl<K: Copy + Ord> Crashes<K> {
         regions: impl IntoIterator<Item = Exposure<K>>,
         now: BootTime,
     ) -> Option<K> {
-        let (node, mut suspects, mut exposed) = (victim.node, Vec::new(), BTreeSet::new());
+        let (mut suspects, mut exposed) = (Vec::new(), BTreeSet::new());
         self.survived.retain(|_, (_, until)| now < *until);
         for Exposure { key, is_loaded, bytes, is_sole_suspect } in regions {
             if let Some((record, _)) = self.survived.remove(&key).filter(|_| is_sole_suspect) {
@@ -303,7 +360,7 @@ impl<K: Copy + Ord> Crashes<K> {
             if !is_known && self.records.len() >= MAX_RECORDS * if is_loaded { 1 } else { 2 } {
                 continue;
             }
-            let record = self.records.entry(key).or_insert_with(|| CrashRecord::new(node, now));
+            let record = self.records.entry(key).or_insert_with(|| CrashRecord::new(victim, now));
             let Phase::Admitted { loaded_at, .. } = record.phase else { continue };
             exposed.insert(key);
             let was_small = if is_known { record.is_small } else { is_loaded && victim.bytes > 0 };
@@ -311,7 +368,7 @@ impl<K: Copy + Ord> Crashes<K> {
             let has_survived =
                 is_loaded && loaded_at.is_some_and(|at| victim.alive_at.since(at) >= SMALL_PROOF_TIME);
             if is_small && has_survived && Safeguard::SmallRegionsProveSooner.is_enabled() {
-                *record = CrashRecord { is_small, ..CrashRecord::new(node, now) };
+                *record = CrashRecord { is_small, ..CrashRecord::new(victim, now) };
                 continue;
             }
             *record = CrashRecord {
@@ -319,11 +376,12 @@ impl<K: Copy + Ord> Crashes<K> {
                 was_sole_suspect: is_sole_suspect,
                 is_excused: record.is_excused,
                 excuses: record.excuses,
+                may_share_cause: record.may_share_cause,
                 strikes: record.strikes.saturating_add(u32::from(is_known || !is_loaded)),
                 level: record.level,
                 // A load that no observation has seen yet has ended last.
                 suspicion: (!is_loaded, bytes.max(record.suspicion.1), loaded_at.or(Some(now))),
-                ..CrashRecord::new(node, now)
+                ..CrashRecord::new(victim, now)
             };
             if record.strikes >= SUSPECT_STRIKES && Safeguard::CrashesQuarantine.is_enabled() {
                 suspects.push((record.suspicion, key));
@@ -332,11 +390,15 @@ impl<K: Copy + Ord> Crashes<K> {
         let prime = suspects.iter().max().copied();
         // The crash of a known culprit excuses nobody, or two of them would excuse each other.
         let is_explained = prime.and_then(|(_, key)| self.records.get(&key)).is_some_and(|it| it.level > 0);
-        if !is_explained && !exposed.is_empty() && Safeguard::OtherDeathsExcuse.is_enabled() {
-            self.records
-                .iter_mut()
-                .filter(|(key, _)| !exposed.contains(key))
-                .for_each(|(_, it)| it.excuse(now));
+        let mut held_siblings = 0_usize;
+        for (key, record) in self.records.iter_mut().filter(|(_, it)| it.pool == victim.pool) {
+            held_siblings += usize::from(record.level > 0 && prime.is_some_and(|(_, prime)| prime != *key));
+            if !exposed.contains(key) {
+                record.may_share_cause |= prime.is_some() && record.is_waiting();
+                if !is_explained && !exposed.is_empty() && Safeguard::OtherDeathsExcuse.is_enabled() {
+                    record.excuse(now);
+                }
+            }
         }
         let ((is_unfinished, ..), key) = prime?;
         // An unfinished load explains the crash, so the regions that were loaded need not wait.
@@ -345,9 +407,15 @@ impl<K: Copy + Ord> Crashes<K> {
             self.records.entry(*key).and_modify(|record| record.phase = Phase::Queued);
         }
         let record = self.records.get_mut(&key)?;
+        if victim.working_regions <= held_siblings.saturating_mul(2)
+            && Safeguard::SiblingsMustWork.is_enabled()
+        {
+            record.hold(record.level.max(1), now);
+            return Some(key);
+        }
         // A region that was opened alone is the cause of its earlier strikes too. Three may still be chance.
-        let proven = if suspects.len() == 1 { record.strikes.saturating_sub(SUSPECT_STRIKES) } else { 0 };
-        let level = record.level.saturating_add(1).max(proven);
+        let is_proven = suspects.len() == 1 && record.strikes > SUSPECT_STRIKES + 1;
+        let level = record.level.max(is_proven.into()).saturating_add(1);
         let is_excused = std::mem::take(&mut record.is_excused) && level > 1 && record.excuses < MAX_EXCUSES;
         record.excuses = record.excuses.saturating_add(u32::from(is_excused));
         record.hold(if is_excused { 1 } else { level }, now);
@@ -372,12 +440,18 @@ impl<K: Copy + Ord> Crashes<K> {
     pub fn record_migration(&mut self, key: &K) {
         if !self.is_waiting(key) && Safeguard::MigrationProves.is_enabled() {
             self.records.remove(key);
+            self.survived.remove(key);
         }
     }
 
     /// Continues a hold of an earlier leader. Its back-off begins again.
-    pub fn inherit(&mut self, key: K, node: NodeKey, (strikes, level): (u32, u32), now: BootTime) {
-        let mut record = CrashRecord { strikes, ..CrashRecord::new(node, now) };
+    pub fn inherit(&mut self, key: K, host: Victim, (strikes, level): (u32, u32), now: BootTime) {
+        let mut record = CrashRecord {
+            strikes,
+            may_share_cause: level == 1,
+            is_inherited: true,
+            ..CrashRecord::new(host, now)
+        };
         record.hold(level, now);
         self.records.insert(key, record);
     }
@@ -388,10 +462,17 @@ impl<K: Copy + Ord> Crashes<K> {
         record.map(|record| record.phase = Phase::Queued).is_some()
     }
 
+    /// Returns whether one region can explain all crashes in a pool. Its batches then go on.
+    fn has_single_cause(&self, pool: u64) -> bool {
+        let suspects = self.records.values().filter(|it| it.pool == pool && it.strikes >= SUSPECT_STRIKES);
+        suspects.map(|it| (it.strikes, !it.may_share_cause)).max().is_some_and(|(_, was_in_all)| was_in_all)
+    }
+
     /// Applies observations, where `None` means that there is nothing to watch any more. Returns the regions that
     /// may be loaded from now on, with their datanodes.
     pub fn advance(&mut self, observations: &[(K, Option<Observation>)], now: BootTime) -> Vec<(K, NodeKey)> {
         let (mut queued, mut busy) = (BTreeMap::<NodeKey, Vec<_>>::new(), BTreeSet::new());
+        let mut recovered_pools = BTreeSet::new();
         for (key, seen) in observations {
             let Some(record) = self.records.get_mut(key) else { continue };
             let is_needed = match seen {
@@ -399,6 +480,7 @@ impl<K: Copy + Ord> Crashes<K> {
                 None => !std::mem::replace(&mut record.was_missed, true),
             };
             if !is_needed {
+                recovered_pools.extend((seen.is_some() && record.was_blamed()).then_some(record.pool));
                 if record.was_sole_suspect && seen.is_some() {
                     self.survived.insert(*key, (*record, now + RELAPSE_TIME));
                 }
@@ -418,7 +500,14 @@ impl<K: Copy + Ord> Crashes<K> {
         for (node, mut waiting) in queued.into_iter().filter(|(node, _)| !is_apart || !busy.contains(node)) {
             waiting.sort_unstable();
             if is_apart {
-                waiting.truncate(batch_size(&waiting.iter().map(|(rank, ..)| *rank).collect::<Vec<_>>()));
+                let size = batch_size(&waiting.iter().map(|(rank, ..)| *rank).collect::<Vec<_>>());
+                let is_overdue =
+                    |(.., key): &(_, _, K)| self.records.get(key).is_some_and(|it| it.is_overdue(now));
+                if waiting.iter().any(is_overdue) {
+                    waiting.retain(is_overdue);
+                } else {
+                    waiting.truncate(size);
+                }
             }
             for (.., key) in waiting {
                 self.records
@@ -426,6 +515,12 @@ impl<K: Copy + Ord> Crashes<K> {
                     .and_modify(|it| it.phase = Phase::Admitted { since: now, loaded_at: None });
                 admitted.push((key, node));
             }
+        }
+        recovered_pools.retain(|pool| !self.has_single_cause(*pool));
+        if !recovered_pools.is_empty() && Safeguard::RecoveryIsShared.is_enabled() {
+            let siblings = self.records.iter_mut().filter(|(_, it)| recovered_pools.contains(&it.pool));
+            admitted
+                .extend(siblings.filter_map(|(key, it)| it.share_recovery(now).then_some((*key, it.node))));
         }
         admitted
     }

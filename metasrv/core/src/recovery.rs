@@ -18,6 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::id::{Epoch, RegionId};
 
+/// Amount by which a restore or a recovery raises the term.
+#[doc(hidden)]
+pub const RESTORE_TERM_MARGIN: u64 = 10_000;
+
 /// The keys from `start` up to, but not including, `end`. An empty bound means unbounded.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]

@@ -62,7 +62,7 @@ pub async fn collect(
     if let Some(period) = period {
         files.add_file(
             "before/status.json",
-            status::render_status(&json_session).await.map(|screen| screen.text),
+            status::render_status(&json_session, None).await.map(|screen| screen.text),
         )?;
         files.add_file("before/nodes.json", node::list(&json_session.with_new_deadline()).await)?;
         for (name, replica) in
@@ -78,7 +78,8 @@ pub async fn collect(
     }
     let json_session = &json_session.with_new_deadline();
     print_stderr("collecting status, settings, metrics and logs from every replica");
-    files.add_file("status.json", status::render_status(json_session).await.map(|screen| screen.text))?;
+    files
+        .add_file("status.json", status::render_status(json_session, None).await.map(|screen| screen.text))?;
     files.add_file("members.json", member::list(json_session).await.map(|screen| screen.text))?;
     let evidence = Evidence::collect(&json_session.with_new_deadline()).await.map_err(Failure::from);
     let judged =

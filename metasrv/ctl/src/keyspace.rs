@@ -263,6 +263,7 @@ async fn create(session: &Session, args: CreateKeyspace) -> Result<(), Failure> 
         followers::check_replicas(session, followers).await?;
     }
     let request = CreateKeyspaceRequest {
+        by_sidecar: false,
         name: name.clone(),
         hashed: hash,
         regions: regions.unwrap_or_default(),

@@ -113,7 +113,9 @@ async fn run(ParsedCli { mut cli, dry_run, may_use_playground }: ParsedCli) -> R
     }
     let names_causes = matches!(
         cli.command,
-        Command::Status(_) | Command::Doctor | Command::Wait { condition: cli::WaitCondition::Healthy }
+        Command::Status { .. }
+            | Command::Doctor
+            | Command::Wait { condition: cli::WaitCondition::Healthy, .. }
     );
     let done = match cli.command {
         command if dry_run => dry_run::run(command, &cli.global).await,
@@ -170,7 +172,10 @@ async fn run_with_session(command: Command, global: &GlobalArgs) -> Result<(), F
         session.wait_for_replica().await;
     }
     match command {
-        Command::Status(watch) => watch::show(&session, watch, status::render_status).await,
+        Command::Status { keyspace, watch } => {
+            watch::show(&session, watch, async |it| status::render_status(it, keyspace.as_deref()).await)
+                .await
+        }
         Command::Top(top) => top::top(&session, top).await,
         Command::Console => console::serve(&session).await,
         Command::Doctor => doctor::run(&session).await,
@@ -205,7 +210,9 @@ async fn run_with_session(command: Command, global: &GlobalArgs) -> Result<(), F
         Command::Plan { command: PlanCommand::Drain { which } } => node::drain::plan(&session, which).await,
         Command::Recover(args) => recover::run(&session, args, global).await,
         Command::Fsck(_) => fsck::check(&session).await,
-        Command::Wait { condition } => wait::wait_for_condition(&session, condition).await,
+        Command::Wait { condition, keyspace } => {
+            wait::wait_for_condition(&session, condition, keyspace.as_deref()).await
+        }
         // These commands do not use the session.
         Command::Completions { shell } => output::print(&completions::script(shell)),
         Command::Cert { command } => cert::run(&command),

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use metasrv_core::health_verdict::Verdict;
+use metasrv_client::ClientError;
+use metasrv_core::health_verdict::{CauseCode, Verdict};
 use metasrv_report::status::Overview;
+use metasrv_report::verdict::is_etcd_cause;
 
 use crate::cli::Format;
 use crate::exit::{Exit, Failure};
@@ -19,29 +21,39 @@ const MAX_LISTED_REGIONS: u64 = 20_000;
 /// Time limit for that list. Without it, the screen only names the command that lists the keys.
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the rendered overview, together with a failure if the cluster is unhealthy.
-pub async fn render_status(session: &Session) -> Result<Screen, Failure> {
-    let survey = survey::query_after_election(session).await?;
-    let mut overview = build_overview(session, &survey).await;
+/// Returns the rendered overview, together with a failure if the cluster, or else `keyspace`, is unhealthy.
+pub async fn render_status(session: &Session, keyspace: Option<&str>) -> Result<Screen, Failure> {
+    let mut survey = survey::query_after_election(session).await?;
+    let regions = survey.leader().map(|leader| leader.regions);
+    let mut overview = match keyspace {
+        Some(name) => keyspace_overview(session, &mut survey, name).await?,
+        None => build_overview(session, &survey).await,
+    };
     let mut verdict = fail_if_unhealthy(&overview);
     if matches!(session.format, Format::Table | Format::Wide) {
-        add_unwritable_regions(session, &survey, &mut overview).await;
+        add_unwritable_regions(session, regions, keyspace, &mut overview).await;
         // The text ends with the cause and the cure, and an error after it would push them up.
         verdict = verdict.map_err(|failure| Failure::silent(failure.exit));
     }
     Ok(Screen { text: render_overview(&overview, session.format)?, verdict })
 }
 
-/// Fetches examples of the regions without a writer, if there are any.
-async fn add_unwritable_regions(session: &Session, survey: &Survey, overview: &mut Overview) {
-    let Some(leader) = survey.leader().filter(|_| overview.unwritable_regions() > 0) else { return };
+/// Fetches examples of the regions without a writer, if there are any. `regions` is the leader's count of all.
+async fn add_unwritable_regions(
+    session: &Session,
+    regions: Option<u64>,
+    keyspace: Option<&str>,
+    overview: &mut Overview,
+) {
+    let Some(regions) = regions.filter(|_| overview.unwritable_regions() > 0) else { return };
     let node = match overview.causes.iter().find_map(|cause| cause.node_ids.first()) {
-        _ if leader.regions <= MAX_LISTED_REGIONS => None,
+        _ if regions <= MAX_LISTED_REGIONS => None,
         Some(node) => Some(*node),
         None => return,
     };
     let admin = session.admin().with_deadline(LIST_TIMEOUT.min(session.time_left()));
-    if let Ok(list) = admin.list_regions(node).await {
+    if let Ok(mut list) = admin.list_regions(node).await {
+        list.regions.retain(|region| keyspace.is_none_or(|name| region.group == name));
         overview.add_regions(list.regions);
     }
 }
@@ -57,6 +69,42 @@ pub async fn build_overview(session: &Session, survey: &Survey) -> Overview {
         overview.add_failovers(&failovers);
     }
     overview
+}
+
+/// Builds the overview of one keyspace, by narrowing the leader's status to it. Faults of metasrv and etcd still count.
+pub async fn keyspace_overview(
+    session: &Session,
+    survey: &mut Survey,
+    name: &str,
+) -> Result<Overview, ClientError> {
+    let statuses = survey.replicas.iter_mut().filter_map(|replica| replica.status.as_mut().ok());
+    let Some(leader) = statuses.filter(|status| status.role == "leader").max_by_key(|status| status.term)
+    else {
+        return Ok(Overview::from_survey(survey));
+    };
+    let found = session.operations_for_poll().assess_keyspace(name).await.map_err(|error| match error {
+        ClientError::Refused(why) if why.starts_with("Unimplemented") => ClientError::Refused(
+            "the leader is too old for --keyspace. Upgrade the replicas, or omit the flag".to_owned(),
+        ),
+        other => other,
+    })?;
+    let mut assessment = found.assessment.unwrap_or_default();
+    assessment.summary.insert_str(0, &format!("in keyspace {name}, "));
+    let is_settling = assessment.verdict == Verdict::Settling.name();
+    for cause in leader.assessment.take().into_iter().flat_map(|it| it.causes) {
+        if is_etcd_cause(&cause) {
+            assessment.causes.insert(0, cause);
+        } else if is_settling && cause.code == CauseCode::NotRecovered.name() {
+            Verdict::Unhealthy.name().clone_into(&mut assessment.verdict);
+            assessment.causes.push(cause);
+        }
+    }
+    (leader.assessment, leader.conditions) = (Some(assessment), found.conditions);
+    (leader.regions, leader.nodes, leader.nodes_connected) =
+        (found.regions, found.nodes, found.nodes_connected);
+    let mut overview = Overview::from_survey(survey);
+    found.failover.iter().for_each(|failovers| overview.add_failovers(failovers));
+    Ok(overview)
 }
 
 /// Renders the overview in `format`.

@@ -16,12 +16,22 @@ use crate::session::{PollResult, Session, WaitOutcome};
 use crate::{procedure, status, survey};
 
 /// Waits until `condition` holds, and prints the resulting state.
-pub async fn wait_for_condition(session: &Session, condition: WaitCondition) -> Result<(), Failure> {
+pub async fn wait_for_condition(
+    session: &Session,
+    condition: WaitCondition,
+    keyspace: Option<&str>,
+) -> Result<(), Failure> {
+    let subject = &keyspace.map_or_else(|| "the cluster".to_owned(), |name| format!("keyspace {name}"));
     match condition {
+        WaitCondition::Leader | WaitCondition::Idle if keyspace.is_some() => {
+            Err(Failure::new(Exit::Usage, "--keyspace applies only to --for healthy"))
+        }
         WaitCondition::Healthy => {
             let mut cure = None;
-            let waited =
-                poll_until(session, condition, async || poll_healthy(session, &mut cure).await).await;
+            let waited = poll_until(session, condition, subject, async || {
+                poll_healthy(session, keyspace, &mut cure).await
+            })
+            .await;
             let overview = waited.map_err(|failure| match cure {
                 Some(cure) if failure.exit == Exit::TimedOut => failure.without_advice().with_cure(cure),
                 _ => failure,
@@ -29,11 +39,11 @@ pub async fn wait_for_condition(session: &Session, condition: WaitCondition) -> 
             print(&status::render_overview(&overview, session.format)?)
         }
         WaitCondition::Leader => {
-            let leader = poll_until(session, condition, async || poll_leader(session).await).await?;
+            let leader = poll_until(session, condition, subject, async || poll_leader(session).await).await?;
             print_one(&leader, session.format)
         }
         WaitCondition::Idle => {
-            poll_until(session, condition, async || poll_idle(session).await).await?;
+            poll_until(session, condition, subject, async || poll_idle(session).await).await?;
             print(&procedure::list(session).await?)
         }
     }
@@ -42,10 +52,11 @@ pub async fn wait_for_condition(session: &Session, condition: WaitCondition) -> 
 async fn poll_until<T>(
     session: &Session,
     condition: WaitCondition,
+    subject: &str,
     mut poll: impl AsyncFnMut() -> Result<PollResult<T>, ClientError>,
 ) -> Result<T, Failure> {
     let (reached, state) = match condition {
-        WaitCondition::Healthy => ("the cluster is healthy", "the cluster is not healthy"),
+        WaitCondition::Healthy => (&*format!("{subject} is healthy"), &*format!("{subject} is not healthy")),
         WaitCondition::Leader => ("a replica leads", "there is no leader"),
         WaitCondition::Idle => ("the cluster is idle", "the cluster is not idle"),
     };
@@ -74,10 +85,18 @@ async fn poll_until<T>(
 /// Checks whether the cluster is healthy, and stores the cure of its current fault in `cure`.
 async fn poll_healthy(
     session: &Session,
+    keyspace: Option<&str>,
     cure: &mut Option<Cure>,
 ) -> Result<PollResult<Overview>, ClientError> {
-    let survey = survey::query_all(session).await.inspect_err(|_| *cure = None)?;
-    let overview = status::build_overview(session, &survey).await;
+    let mut survey = survey::query_all(session).await.inspect_err(|_| *cure = None)?;
+    let overview = match keyspace {
+        None => status::build_overview(session, &survey).await,
+        Some(name) => match status::keyspace_overview(session, &mut survey, name).await {
+            // A sidecar that is starting may be about to create it.
+            Err(ClientError::NotFound(why)) => return Ok(PollResult::Pending(why)),
+            overview => overview?,
+        },
+    };
     cure.clone_from(&overview.cure);
     Ok(overview.why_not_healthy().map_or(PollResult::Ready(overview), PollResult::Pending))
 }

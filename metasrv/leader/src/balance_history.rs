@@ -16,6 +16,8 @@ const MAX_FORMER_REGIONS: usize = 256;
 pub struct BalanceHistory {
     /// The datanode's latest start and recent losses.
     pub uptime: Uptime,
+    /// When the datanode's first process was recorded. `None` if that was before this term.
+    pub joined_at: Option<BootTime>,
     /// A new process before this time is an announced restart, and not a loss.
     pub restart_announced_until: BootTime,
     /// The regions that left the datanode most recently, oldest first.
@@ -25,6 +27,7 @@ pub struct BalanceHistory {
 impl Empty for BalanceHistory {
     const EMPTY: &'static BalanceHistory = &BalanceHistory {
         uptime: Uptime::INHERITED,
+        joined_at: None,
         restart_announced_until: BootTime::ZERO,
         former_regions: VecDeque::new(),
     };

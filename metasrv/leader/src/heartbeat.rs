@@ -242,6 +242,7 @@ impl Leader {
             (entry.weight, entry.max_regions) = (info.weight, info.max_regions);
             entry.keyspaces.assign(&info.keyspaces);
             entry.port_has_tls = info.port_has_tls;
+            self.writer.sidecar_names.insert(node, entry.sidecar_name());
         }
         if node.role == Role::Datanode {
             let listening = self.nodes.silence_clock();

@@ -38,6 +38,7 @@ mod registrar;
 mod registrar_request;
 mod resign;
 mod route_edits;
+mod sidecar_names;
 mod skipped_record;
 mod sparse;
 mod storage_changes;
@@ -89,6 +90,7 @@ pub use takeover::{
 pub use term::{TakeoverSnapshot, term_numbers};
 pub use term_writer::{HistoryEntrySize, TermWriter};
 pub use write_health::TroubledRegions;
+pub use write_health::{HealthReply, Standing};
 
 #[cfg(test)]
 mod tests;

@@ -333,6 +333,7 @@ impl Leader {
         self.writer.queue_node_deletions(node);
         if self.nodes.remove_if(node, |_, entry| entry.regions.is_empty()).is_some() {
             self.nodes.storages.remove(node);
+            self.writer.sidecar_names.retire(node);
         }
         Ok(revision)
     }
@@ -409,6 +410,7 @@ impl Leader {
         }
         for (node, _) in &taken {
             self.nodes.storages.remove(node);
+            self.writer.sidecar_names.retire(node);
             self.writer.queue_node_deletions(node);
             tracing::info!(term = %self.leadership.term, %node, "removed a datanode that has no regions and is gone");
         }

@@ -12,6 +12,7 @@ use metasrv_core::lane;
 use metasrv_core::node_regions::NodeRegions;
 use metasrv_core::opening::Openings;
 use metasrv_core::placement::USUAL_WEIGHT;
+use metasrv_core::pool::PoolKey;
 use metasrv_core::procedure::instruction::Report;
 use metasrv_core::stats::EpochCache;
 use metasrv_core::time::BootTime;
@@ -302,6 +303,25 @@ impl Node {
     /// Returns the keyspace of `key`, if it has an automatic id on this node's storage.
     pub fn sidecar_keyspace(&self, key: &NodeKey) -> Option<Arc<str>> {
         self.is_automatic(key).then(|| Arc::clone(&self.storage))
+    }
+
+    /// Returns whether the datanode is known to be a sidecar: it has an automatic id, or has reported its calls.
+    pub fn is_sidecar(&self, key: &NodeKey) -> bool {
+        self.write_health.vitals.calls().is_some() || self.is_automatic(key)
+    }
+
+    /// Returns the name of a sidecar for people, or `None` for another node.
+    pub fn sidecar_name(&self) -> Option<String> {
+        metasrv_base::format::sidecar_name(
+            &self.keyspaces,
+            &self.storage,
+            [&self.host, &self.hostname, &self.addr],
+        )
+    }
+
+    /// Returns the pool of this datanode, whose key is `key`.
+    pub fn pool(&self, key: &NodeKey) -> PoolKey {
+        PoolKey::new(key.cluster, &self.storage)
     }
 
     /// Returns whether the recorded process is proven to have exited.

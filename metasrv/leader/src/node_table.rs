@@ -38,6 +38,8 @@ pub struct NodeTable {
     pub(super) unserved: Mutex<BTreeSet<NodeKey>>,
     /// Whether a node has reported a problem with its writes since the control loop's last review.
     pub(super) health_review: AtomicBool,
+    /// Set when the standing of an application's process may have to change.
+    pub(crate) application_review: AtomicBool,
     /// Whether automatic balancing is on. The control loop owns the setting, and copies it here.
     pub(super) is_balanced: AtomicBool,
 }
@@ -68,6 +70,7 @@ impl NodeTable {
             interval_ms: AtomicU64::new(metasrv_base::clock::millis(heartbeat_interval)),
             unserved: Mutex::default(),
             health_review: AtomicBool::new(false),
+            application_review: AtomicBool::new(false),
             is_balanced: AtomicBool::new(false),
         }
     }

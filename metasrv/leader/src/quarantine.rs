@@ -4,7 +4,9 @@
 //! has a failure for the region, so that all other parts treat it as a region that cannot be opened. That failure is
 //! stored with the node's lease record, from which the next leader continues the quarantine.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::time::Duration;
 
 use metasrv_base::conditions::Kind;
 use metasrv_base::format::{format_count, format_duration, format_named};
@@ -26,6 +28,12 @@ use super::unserved::MAX_OPEN_FAILURES;
 /// Maximum number of quarantined regions in one lease record.
 const MAX_SAVED_REGIONS: usize = 64;
 
+/// Number of a pool's working regions at which counting stops.
+const MAX_COUNTED_SIBLINGS: usize = 1_000;
+
+/// Interval between two counts of the working regions.
+const COUNT_INTERVAL: Duration = Duration::from_millis(500);
+
 /// A follower, or the target of a migration.
 type CopyKey = (RegionId, NodeKey);
 
@@ -35,6 +43,10 @@ pub(crate) struct Quarantine {
     writers: Crashes<RegionId>,
     copies: Crashes<CopyKey>,
     failures: Failures,
+    /// Number of working regions in each pool that has a suspect.
+    working: BTreeMap<u64, usize>,
+    /// When `working` is counted again.
+    count_at: BootTime,
     /// The subjects of the raised conditions.
     reported: BTreeSet<RegionId>,
 }
@@ -56,10 +68,45 @@ impl Quarantine {
             || (self.failures.is_backing_off(region, now) && node.failure(region).is_some())
     }
 
+    /// Returns the number of a datanode's regions that work, as far as its reports show, and that are not watched.
+    fn working_regions(&self, node: &Node, now: BootTime) -> usize {
+        let health = &node.write_health;
+        if health.vitals.is_failing() || health.vitals.calls().is_some_and(|calls| !calls.succeed()) {
+            return 0;
+        }
+        let works = |id: &&RegionId| {
+            node.regions.granted_at(id).is_some()
+                && !node.is_in_doubt(**id)
+                && !self.writers.records().contains_key(id)
+                && !self.writers.may_relapse(id, now)
+        };
+        node.regions.keys().take(MAX_COUNTED_SIBLINGS).filter(works).count()
+    }
+
     fn copies_of(&self, region: RegionId) -> impl Iterator<Item = (&CopyKey, &CrashRecord)> {
         let first = NodeKey::datanode(Default::default(), NodeId(0));
         self.copies.records().range((region, first)..).take_while(move |((of, _), _)| *of == region)
     }
+}
+
+/// Counts the working siblings of the suspects, if that is due. A death cannot do so, because it holds a node's entry.
+fn count_working_regions(leader: &Leader, now: BootTime) {
+    let mut state = leader.quarantine.lock();
+    if now < state.count_at {
+        return;
+    }
+    state.count_at = now + COUNT_INTERVAL;
+    let mut working: BTreeMap<u64, usize> = state.writers.suspect_pools(now).map(|pool| (pool, 0)).collect();
+    drop(state);
+    if !working.is_empty() {
+        for entry in leader.nodes.iter().filter(|entry| entry.has_uncounted_death()) {
+            let count = working.get_mut(&entry.as_victim(entry.key()).pool);
+            if let Some(count) = count.filter(|count| **count < MAX_COUNTED_SIBLINGS) {
+                *count += leader.quarantine.lock().working_regions(&entry, now);
+            }
+        }
+    }
+    leader.quarantine.lock().working = working;
 }
 
 fn describe_crashes(strikes: u32) -> String {
@@ -79,6 +126,12 @@ impl Node {
     pub fn has_uncounted_death(&self) -> bool {
         // A new leader does not know which regions a datanode had loaded before it has connected.
         self.seen_in_term && !self.is_leaving && self.write_health.counted_death != self.holder.current()
+    }
+
+    fn as_victim(&self, key: &NodeKey) -> Victim {
+        let mut victim = Victim::new(*key);
+        victim.pool = BuildHasherDefault::<DefaultHasher>::default().hash_one(self.pool(key));
+        victim
     }
 
     pub(super) fn saved_quarantined(&self) -> Vec<QuarantinedRegion> {
@@ -126,7 +179,7 @@ impl Leader {
             for QuarantinedRegion { region_id, level, crashes, .. } in entry.saved_quarantined() {
                 self.quarantine.lock().writers.inherit(
                     RegionId(region_id),
-                    *entry.key(),
+                    entry.as_victim(entry.key()),
                     (crashes, level),
                     now,
                 );
@@ -168,7 +221,7 @@ impl Leader {
             exposure
         };
         let led: Vec<_> = attempted.map(describe).collect();
-        let mut victim = Victim::new(*key);
+        let mut victim = node.as_victim(key);
         let [.., bytes] = node.throughput.rates_and_size();
         // A process that names its suspects reports no size. Its other regions count as small.
         victim.bytes = bytes.unwrap_or(0).max(suspects.is_some().into());
@@ -186,6 +239,8 @@ impl Leader {
         if led.iter().any(|it| !it.is_loaded && state.writers.records().contains_key(&it.key)) {
             copied.clear();
         }
+        victim.working_regions = state.working.get(&victim.pool).copied().unwrap_or(0);
+        state.count_at = now;
         let writer = state.writers.record_death(victim, led, now);
         // A copy that waits for its writer was not being loaded.
         copied.retain(|id| {
@@ -193,7 +248,7 @@ impl Leader {
         });
         let copy = state.copies.record_death(
             // The reported size does not include copies.
-            Victim::new(*key),
+            node.as_victim(key),
             copied.iter().filter(|_| Safeguard::CopiesQuarantine.is_enabled()).map(expose),
             now,
         );
@@ -222,7 +277,9 @@ impl Leader {
         let mut state = self.quarantine.lock();
         let is_final = node.unserved_reason(region).is_some() || state.failures.quarantined(region).is_some();
         // While the storage is down, every region fails everywhere.
-        let counts = is_final && !node.write_health.vitals.has_failed_check();
+        let vitals = &node.write_health.vitals;
+        let counts =
+            is_final && !vitals.has_failed_check() && vitals.calls().is_none_or(|calls| !calls.run.failed);
         let is_new = counts && state.failures.record(region, key.id, now);
         let record = state.failures.get(region).filter(|it| it.nodes.iter().any(|other| *other != key.id));
         let Some((record, failure)) = record.zip(node.failures.get_mut(&region)) else { return };
@@ -247,6 +304,7 @@ impl Leader {
 
     /// Observes all watched regions. Returns their number, and the regions that their datanodes may open now.
     pub fn advance_quarantine(&self, now: BootTime) -> (usize, Vec<(RegionId, NodeKey)>) {
+        count_working_regions(self, now);
         // Observing locks node entries, which must be locked before the quarantine. So it works on a copy.
         let (writers, copies) = {
             let state = self.quarantine.lock();
@@ -326,24 +384,31 @@ impl Leader {
         Some(Observation::new(key, silence.filter(|_| is_loaded).map(|it| now.before(it)), is_up, true))
     }
 
-    /// Returns whether a due retry may kill the process of `host`: the last victim was restarted, or the storage has
-    /// another datanode.
+    /// Returns whether a due retry may kill the process of `host`: it serves no other region, the pool has another live
+    /// datanode, or dead processes are known to be restarted.
     fn has_backup(&self, host: &NodeKey, record: &CrashRecord, now: BootTime) -> bool {
         if !matches!(record.phase, Phase::Held { until } if now >= until) {
             return false;
         }
-        let Some(storage) = self.nodes.get(host).map(|entry| entry.storage.clone()) else { return false };
-        let was_restarted = |key: &NodeKey, node: &Node| {
-            (*key == record.victim || node.is_automatic(key) && node.storage == storage)
-                && node.balance_history.uptime.started_at() >= Some(record.died_at)
+        let Some(node) = self.nodes.get(host).filter(|it| self.contact(it, now) == Contact::Heard) else {
+            return false;
         };
-        self.nodes.iter().any(|entry| {
-            let key = entry.key();
-            let is_peer = (key.role, key.cluster) == (Role::Datanode, host.cluster)
-                && key != host
-                && entry.storage == storage;
-            (is_peer || was_restarted(key, &entry)) && self.contact(&entry, now) == Contact::Heard
-        })
+        let (pool, history) = (node.pool(host), &node.balance_history);
+        // A replacement can join up to a lease before the leader notices the death.
+        let was_restarted = history.joined_at >= Some(record.died_at.before(self.timing().region_lease))
+            || (*host == record.victim && history.uptime.started_at() >= Some(record.died_at));
+        if was_restarted || self.leased_count(&node, now) == 0 {
+            return true;
+        }
+        drop(node);
+        let peers = || {
+            self.nodes
+                .iter()
+                .filter(|it| it.key().role == Role::Datanode && it.key() != host && it.pool(it.key()) == pool)
+        };
+        // A new leader has seen no restart. It infers one if no datanode is missing.
+        peers().any(|peer| self.contact(&peer, now) == Contact::Heard)
+            || (record.is_inherited && peers().next().is_none())
     }
 
     /// Returns whether a datanode may be instructed to follow a region.
@@ -367,6 +432,15 @@ impl Leader {
         let copied = state.copies.records().iter().filter(|(_, it)| it.is_waiting()).map(|((id, _), _)| *id);
         let unproven = state.writers.records().iter().filter(|(_, it)| it.strikes > 0 && !it.is_waiting());
         copied.chain(unproven.map(|(id, _)| *id)).collect()
+    }
+
+    /// Returns the number of processes that a region may have killed, and whether it has just been cleared of some.
+    pub fn strikes(&self, region: RegionId) -> (u32, bool) {
+        let writers = &self.quarantine.lock().writers;
+        (
+            writers.records().get(&region).map_or(0, |it| it.strikes),
+            writers.may_relapse(&region, self.clock.now()),
+        )
     }
 
     /// Returns whether the quarantine lets a region leave its live datanode now.

@@ -319,6 +319,9 @@ impl Leader {
                     StoredEvent { cause_id, ..event::node_returned(&node, "a new process has started") }
                 }
             });
+            if entry.holder.current().is_none() {
+                entry.balance_history.joined_at = Some(self.clock.now());
+            }
             let follows_exit = entry.holder.current().is_some() && !entry.is_leaving;
             entry.balance_history.record_process(follows_exit, self.clock.now());
             entry.write_health.record_restart();

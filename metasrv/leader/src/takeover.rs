@@ -299,6 +299,7 @@ impl PreparedTerm {
                 higher_terms: HigherTermTracker::new(follows_raise),
                 next_serial: AtomicU32::new(1),
                 pending_events: Mutex::default(),
+                sidecar_names: Default::default(),
                 metrics: Arc::clone(&metrics),
             },
             clock: candidate.clock,
@@ -315,6 +316,10 @@ impl PreparedTerm {
         });
         leader.finish_decommissions(&agenda.node_settings);
         leader.inherit_quarantine();
+        leader
+            .nodes
+            .iter()
+            .for_each(|node| leader.writer.sidecar_names.insert(node.key(), node.sidecar_name()));
         leader.metrics.heartbeat_interval.set(leader.nodes().heartbeat_interval().as_secs_f64());
         let regions = index_nodes(&leader);
         leader.metrics.regions.set(i64::try_from(regions).unwrap_or(i64::MAX));

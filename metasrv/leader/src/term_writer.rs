@@ -22,6 +22,7 @@ use tokio::sync::{Notify, mpsc};
 
 use super::region_ids::RegionIdCounter;
 use super::registrar_request::RegistrarRequest;
+use super::sidecar_names::SidecarNames;
 
 /// Maximum number of events queued for writing. Further events are dropped.
 const MAX_PENDING_EVENTS: usize = 1_024;
@@ -101,6 +102,7 @@ pub struct TermWriter {
     pub(super) next_serial: AtomicU32,
     /// Events that are waiting for the control loop to write them.
     pub(super) pending_events: Mutex<PendingEvents>,
+    pub(super) sidecar_names: SidecarNames,
     pub(super) metrics: Arc<Metrics>,
 }
 
@@ -177,7 +179,8 @@ impl TermWriter {
         Some(self.history_write(id, events))
     }
 
-    fn history_write(&self, id: u64, events: Vec<StoredEvent>) -> Write {
+    fn history_write(&self, id: u64, mut events: Vec<StoredEvent>) -> Write {
+        self.sidecar_names.label(&mut events);
         let value = record::encode(&EventsRecord { term: self.term.0, at_ms: wall_clock_ms(), events });
         Write { change: Change::Put { key: self.keys.timeline_entry(id), value }, expected_mod_revision: 0 }
     }

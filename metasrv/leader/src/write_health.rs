@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use metasrv_base::format::format_count;
 use metasrv_core::id::{Incarnation, NodeKey, RegionId};
-use metasrv_core::impairment::{Run, Service, Vitals};
+use metasrv_core::impairment::{Calls, Run, Service, Vitals};
 use metasrv_core::time::BootTime;
-use metasrv_proto::admin::{RequestFailures, WriteHealth};
+use metasrv_proto::admin::{RequestFailures, StorageChecks, WriteHealth};
 
 use super::leader::Leader;
 use super::node_state::Node;
@@ -65,12 +65,34 @@ impl TroubledRegions {
     }
 }
 
+/// The part of an application's readiness that depends on its keyspace, and on the rest of its pool.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Standing {
+    /// Nothing speaks against the process.
+    Good,
+    /// The process is a worker that must first succeed with one region.
+    OnTrial,
+    /// The process's calls fail while those of others succeed.
+    FailsAlone,
+    /// The keyspace is missing or on another storage, as the text describes.
+    LacksKeyspace(String),
+}
+
+/// The part of a heartbeat response that depends on the write health.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct HealthReply {
+    /// Whether the response requests current storage checks.
+    pub checks_wanted: bool,
+    /// Whether the process is not ready, even if it was before.
+    pub is_readiness_withdrawn: bool,
+}
+
 /// The evidence of whether one datanode can serve.
 #[derive(Default)]
 pub struct NodeHealth {
     /// The datanode's storage checks, port probes and requests.
     pub vitals: Vitals,
-    /// The error of the latest storage check. Empty if it passed.
+    /// The error of the latest storage check, or of a sidecar's latest call. Empty if it passed.
     pub check_error: String,
     /// The regions with stuck writes.
     pub stuck: TroubledRegions,
@@ -92,6 +114,10 @@ pub struct NodeHealth {
     pub counted_death: Option<Incarnation>,
     /// The regions whose calls were running when the process exited, sorted. `None` if they were not reported.
     pub crash_suspects: Option<Vec<RegionId>>,
+    /// Whether the process cannot serve without the keyspace that it names.
+    pub needs_keyspace: bool,
+    /// The judgement of an application's process. `None` until the control loop has made one.
+    pub standing: Option<Standing>,
 }
 
 impl Empty for NodeHealth {
@@ -108,6 +134,8 @@ impl Empty for NodeHealth {
         disconnected_at: BootTime::ZERO,
         counted_death: None,
         crash_suspects: None,
+        needs_keyspace: false,
+        standing: None,
     };
 }
 
@@ -137,12 +165,19 @@ impl NodeHealth {
             )
         };
         let checks = report.storage_checks.as_ref();
-        self.vitals.record_checks(
-            checks.map(|it| Run::new(it.failed, it.count, ago(it.for_ms), ago(it.latest_ms_ago))),
-            now,
+        let run = |it: &StorageChecks| Run::new(it.failed, it.count, ago(it.for_ms), ago(it.latest_ms_ago));
+        self.vitals.record_checks(checks.map(run), now);
+        let calls = report.calls.as_ref();
+        let called = calls.and_then(|it| it.run.as_ref());
+        self.vitals.record_calls(
+            calls.map(|it| Calls::new(called.map(run).unwrap_or_default(), it.wants_trial, it.has_succeeded)),
         );
+        // A judgement from before the first report lacks the calls.
+        if std::mem::replace(&mut self.needs_keyspace, report.needs_keyspace) != report.needs_keyspace {
+            self.standing = None;
+        }
         let cut = |error: &str| error.chars().take(MAX_ERROR_CHARS).collect();
-        self.check_error = checks.map(|it| cut(&it.error)).unwrap_or_default();
+        self.check_error = checks.or(called).map(|it| cut(&it.error)).unwrap_or_default();
         self.stuck =
             TroubledRegions::new(&report.stuck_region_ids, report.stuck_regions, ago(report.stuck_ms));
         let none = RequestFailures::default();
@@ -198,12 +233,14 @@ impl Node {
     pub fn describe_problems(&self) -> String {
         let health = &self.write_health;
         let checks = health.vitals.checks().filter(|run| run.failed);
+        let calls = health.vitals.calls().filter(|calls| calls.run.failed);
         let regions = |count: usize| (count > 0).then(|| format_count(count, "region"));
         let problems = [
             checks.map(|_| format!("storage checks fail: {}", health.check_error)),
+            calls.map(|_| format!("the application's calls fail: {}", health.check_error)),
             regions(self.stuck_regions()).map(|regions| format!("writes to {regions} are stuck")),
             regions(self.failing_regions())
-                .filter(|_| checks.is_none())
+                .filter(|_| checks.is_none() && calls.is_none())
                 .map(|regions| format!("requests to {regions} fail: {}", health.request_error)),
             health.is_port_unreachable().then(|| self.describe_port_failure()),
         ];
@@ -217,6 +254,11 @@ impl NodeTable {
         self.health_review.store(true, Ordering::Relaxed);
     }
 
+    /// Returns whether a heartbeat has requested a review of the applications since the last call.
+    pub fn take_application_review(&self) -> bool {
+        self.application_review.swap(false, Ordering::Relaxed)
+    }
+
     /// Returns whether a review was requested since the last call.
     pub fn take_health_review(&self) -> bool {
         self.health_review.swap(false, Ordering::Relaxed)
@@ -224,20 +266,19 @@ impl NodeTable {
 }
 
 impl Leader {
-    /// Records the write health in a heartbeat. Returns whether the response should request current storage
-    /// checks.
+    /// Records the write health in a heartbeat.
     pub fn record_write_health(
         &self,
         node: &NodeKey,
         process: Incarnation,
         report: Option<&WriteHealth>,
         now: BootTime,
-    ) -> bool {
-        let Some(mut entry) = self.nodes.get_mut(node) else { return false };
+    ) -> HealthReply {
+        let Some(mut entry) = self.nodes.get_mut(node) else { return HealthReply::default() };
         let has_state =
             entry.write_health.vitals.checks().is_some() || entry.write_health.has_troubled_regions();
         if entry.holder.current() != Some(process) || (report.is_none() && !has_state) {
-            return false;
+            return HealthReply::default();
         }
         let regions = entry.regions.len();
         let health = &mut *entry.write_health;
@@ -245,7 +286,15 @@ impl Leader {
         if health.vitals.is_failing() || health.has_troubled_regions() {
             self.nodes.request_health_review();
         }
-        health.checks_wanted
+        let is_unsettled = |calls: Calls| calls.wants_trial || calls.keep_failing();
+        if (health.needs_keyspace && health.standing != Some(Standing::Good))
+            || health.vitals.calls().is_some_and(is_unsettled)
+        {
+            self.nodes.application_review.store(true, Ordering::Relaxed);
+        }
+        let is_readiness_withdrawn =
+            matches!(health.standing, Some(Standing::FailsAlone | Standing::LacksKeyspace(_)));
+        HealthReply { checks_wanted: health.checks_wanted, is_readiness_withdrawn }
     }
 
     /// Returns the reason why a new process must not report itself as ready. Empty if it can serve.
@@ -253,7 +302,17 @@ impl Leader {
         let Some(entry) = self.nodes.get(node).filter(|entry| entry.holder.current() == Some(process)) else {
             return "the leader has not admitted this process yet".to_owned();
         };
-        let vitals = &entry.write_health.vitals;
+        let NodeHealth { vitals, standing, needs_keyspace, .. } = &*entry.write_health;
+        let calls = vitals.calls().unwrap_or_default();
+        match standing {
+            Some(Standing::LacksKeyspace(why)) => return why.clone(),
+            _ if calls.run.failed => return entry.describe_problems(),
+            None if *needs_keyspace => return "the leader has not looked for its keyspace yet".to_owned(),
+            Some(Standing::OnTrial | Standing::FailsAlone) if !calls.succeed() => {
+                return "it waits for a call of the application to succeed".to_owned();
+            }
+            _ => {}
+        }
         match vitals.can_serve() {
             Service::Works => String::new(),
             Service::PortUnproven if vitals.probes().count == 0 => {

@@ -65,7 +65,7 @@ impl Leader {
         let together = node.regions.len().saturating_sub(apart.len());
         let in_doubt =
             node.regions_in_doubt().saturating_sub(apart.iter().filter(|id| node.is_in_doubt(**id)).count());
-        census.count(Writer::Confirmed, together.saturating_sub(in_doubt), false);
+        census.count(leased_writer(node), together.saturating_sub(in_doubt), false);
         census.count(Writer::InDoubt, in_doubt.min(together), false);
         let waits = |id: &RegionId| {
             node.regions.contains_key(id) && is_in_transition(self.lease_status(node, *id, now))
@@ -138,7 +138,22 @@ impl Leader {
 
 /// Returns `InDoubt` for a region whose requests are stuck or fail, or whose datanode is impaired, unless it has no writer.
 fn with_doubt(node: &Node, region: RegionId, writer: Writer) -> Writer {
-    if writer != Writer::None && node.is_in_doubt(region) { Writer::InDoubt } else { writer }
+    match writer {
+        Writer::None => writer,
+        _ if node.is_in_doubt(region) => Writer::InDoubt,
+        Writer::Confirmed => leased_writer(node),
+        _ => writer,
+    }
+}
+
+/// Returns the state of a region with a lease. A sidecar is confirmed only while a call of its application succeeds, or a
+/// restart would hide a lasting fault for some seconds.
+fn leased_writer(node: &Node) -> Writer {
+    if node.write_health.vitals.calls().is_none_or(|calls| calls.succeed()) {
+        Writer::Confirmed
+    } else {
+        Writer::Opening
+    }
 }
 
 fn is_in_transition(standing: LeaseStatus) -> bool {

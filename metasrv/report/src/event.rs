@@ -8,7 +8,7 @@ use metasrv_proto::admin::Event;
 use serde::Serialize;
 
 use super::table::{Column, Row, Visibility};
-use super::text::{Timestamp, cell, format_count, unless_zero};
+use super::text::{Timestamp, cell, format_count, non_empty, unless_zero};
 
 /// Maximum number of ids by which an event may appear out of order. A leader commits sequentially, and this
 /// is thousands of times the largest gap observed.
@@ -52,6 +52,12 @@ pub struct EventRow {
     actor_verified: bool,
     /// `console` if the change was made in the web console, otherwise null.
     via: Option<String>,
+    /// The keyspace and host of the sidecar `node_id`, as in `rooms@web-1`. Absent for other nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    node_name: Option<String>,
+    /// The keyspace and host of the sidecar `from_node_id`, as in `rooms@web-1`. Absent for other nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    from_node_name: Option<String>,
 }
 
 impl Row for EventRow {
@@ -98,6 +104,16 @@ impl Row for EventRow {
             visibility: Visibility::Wide,
             cell: |event, _| format_count(event.cause_id),
         },
+        Column {
+            title: "SIDECAR",
+            visibility: Visibility::IfSet,
+            cell: |row, _| row.node_name.as_deref().map(cell).unwrap_or_default(),
+        },
+        Column {
+            title: "FROM SIDECAR",
+            visibility: Visibility::IfSet,
+            cell: |row, _| row.from_node_name.as_deref().map(cell).unwrap_or_default(),
+        },
     ];
 }
 
@@ -119,6 +135,8 @@ impl From<Event> for EventRow {
             actor: Some(event.actor).filter(|actor| !actor.is_empty()),
             actor_verified: event.actor_verified,
             via: Some(event.via).filter(|via| !via.is_empty()),
+            node_name: non_empty(event.node_name),
+            from_node_name: non_empty(event.from_node_name),
         }
     }
 }
@@ -144,6 +162,9 @@ impl EventRow {
         }
         if !self.why.is_empty() {
             line.push_str(&format!("  ({})", cell(&self.why)));
+        }
+        for (label, name) in [("from sidecar", &self.from_node_name), ("sidecar", &self.node_name)] {
+            line.extend(name.iter().map(|name| format!("  {label} {}", cell(name))));
         }
         line.push('\n');
         line

@@ -165,7 +165,7 @@ pub fn summarize_group(group: &[&Event]) -> Option<GroupRow> {
     let mut details =
         vec![if why.is_empty() { "no reason given" } else { why.trim_end_matches([':', ' ']) }.to_owned()];
     if !moved.is_empty() {
-        let to = describe_ids("datanode", &moved, |it| it.node_id);
+        let to = describe_nodes(&moved);
         let took = match writable_at_ms(group) {
             Some(at_ms) => {
                 format!("in {}", format_duration(Duration::from_millis(at_ms.saturating_sub(head.at_ms))))
@@ -195,10 +195,7 @@ pub fn summarize_group(group: &[&Event]) -> Option<GroupRow> {
 /// Returns the title and the reason of a group whose other events follow from `head`.
 fn headline<'a>(head: &'a Event, group: &[&Event]) -> (String, &'a str) {
     let alike = filter_by_kind(group, &[kind_of(head)]);
-    let (nodes, regions) = (
-        describe_ids("datanode", &alike, |it| it.node_id),
-        describe_ids("region", &alike, |it| it.region_id),
-    );
+    let (nodes, regions) = (describe_nodes(&alike), describe_ids("region", &alike, |it| it.region_id));
     let has = |kind: EventKind| group.iter().any(|event| kind_of(event) == kind);
     let mut why = head.why.as_str();
     let what = match kind_of(head) {
@@ -343,6 +340,14 @@ fn describe_ids(noun: &str, events: &[&Event], id: fn(&Event) -> u64) -> String 
         2..=3 => format!("{noun}s {}", format_list(ids)),
         many => format_count(many, noun),
     }
+}
+
+/// Like [`describe_ids`] for the events' datanodes, followed by the names of the sidecars among them.
+fn describe_nodes(events: &[&Event]) -> String {
+    let ids = describe_ids("datanode", events, |it| it.node_id);
+    let names: BTreeSet<&str> =
+        events.iter().map(|it| it.node_name.as_str()).filter(|it| !it.is_empty()).collect();
+    if names.is_empty() { ids } else { format!("{ids} ({})", format_list(names)) }
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! The row for a datanode or frontend.
 
+use metasrv_base::format::sidecar_name;
 use metasrv_proto::admin::{FollowerView, Node};
 use metasrv_settings::build::format_version;
 use serde::Serialize;
@@ -90,6 +91,9 @@ pub struct NodeRow {
     /// `responding`, `verified`, `silent`, `proxied` or `unreachable`. Null if not reported. See
     /// docs/design/failover.md.
     pub port_probe: Option<String>,
+    /// The keyspace and host of a sidecar, as in `rooms@web-1`. Absent for other nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    node_name: Option<String>,
 }
 
 /// The meaning of a value of `port_probe`.
@@ -307,6 +311,11 @@ impl Row for NodeRow {
             visibility: Visibility::Wide,
             cell: |node, _| or_dash(&node.fitness.problem),
         },
+        Column {
+            title: "SIDECAR",
+            visibility: Visibility::IfSet,
+            cell: |row, _| row.node_name.as_deref().map(cell).unwrap_or_default(),
+        },
     ];
 }
 
@@ -315,6 +324,7 @@ impl NodeRow {
     pub fn from_node(node: Node, follower: Option<FollowerView>) -> NodeRow {
         let leads = follower.is_none();
         NodeRow {
+            node_name: sidecar_name(&node.keyspaces, &node.storage, [&node.host, &node.hostname, &node.addr]),
             fitness: NodeFitness::from_node(&node, leads),
             node_id: node.node_id,
             cluster_id: node.cluster_id,

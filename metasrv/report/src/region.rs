@@ -64,6 +64,9 @@ pub struct RegionRow {
     reads_per_second: Option<u64>,
     /// The region's writes per second. Null if its datanode is silent or has not reported them.
     writes_per_second: Option<u64>,
+    /// The keyspace and host of the region's sidecar, as in `rooms@web-1`. Absent for other nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    node_name: Option<String>,
 }
 
 /// The keyspace and the key range of a region. Rows include these JSON fields.
@@ -191,6 +194,11 @@ impl Row for RegionRow {
             visibility: Visibility::WideIfSet,
             cell: |region, _| region.followers.describe_errors(),
         },
+        Column {
+            title: "SIDECAR",
+            visibility: Visibility::IfSet,
+            cell: |row, _| row.node_name.as_deref().map(cell).unwrap_or_default(),
+        },
     ];
 }
 
@@ -205,6 +213,7 @@ impl RegionRow {
             cluster_id: region.cluster_id,
             node_id: region.node_id,
             node_addr: region.node_addr,
+            node_name: Some(region.node_name).filter(|name| !name.is_empty()),
             epoch: region.epoch,
             writable: follower.is_none().then_some(region.writable),
             state: region.state,

@@ -141,6 +141,8 @@ struct TrackerState {
     known: u64,
     /// Whether the installation has had a region, or was created with `--new-installation`.
     is_settled: bool,
+    /// Id of the installation that a recovery has replaced with the known one, or 0.
+    replaced: u64,
     /// Whether `--new-installation` is in effect. It allows a new installation even if peers belong to
     /// another one.
     new_requested: bool,
@@ -178,6 +180,11 @@ impl InstallationTracker {
         self.state().known
     }
 
+    /// Returns the id of the installation that a recovery has replaced with the known one, or 0.
+    pub fn replaced_id(&self) -> u64 {
+        self.state().replaced
+    }
+
     /// Decides in which installation a new leader term starts, given the installation in the store.
     ///
     /// # Errors
@@ -197,6 +204,7 @@ impl InstallationTracker {
                 installation,
                 created_at_ms,
                 asked_for: asked,
+                replaces: 0,
                 // An installation whose record was damaged may have regions that its operator places.
                 balances_by_default: stored.is_none_or(|stored| !stored.is_settled),
             }))
@@ -373,6 +381,7 @@ impl InstallationTracker {
                 // settled.
                 if there.is_settled || !self.state().new_requested {
                     self.adopt(there.record.installation, there.is_settled);
+                    self.state().replaced = there.record.replaces;
                 }
             }
             stored => drop(self.report_missing(known, stored.as_ref())),

@@ -373,6 +373,9 @@ pub struct HeartbeatResponse {
     /// then lists the mean of that time. 0, as at the start of a stream, sets no limit. Absent if nothing changes.
     #[prost(uint32, optional, tag = "112")]
     pub stats_interval_ms: ::core::option::Option<u32>,
+    /// Whether `not_ready` also applies to a process that was ready before.
+    #[prost(bool, tag = "113")]
+    pub readiness_withdrawn: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeartbeatConfig {

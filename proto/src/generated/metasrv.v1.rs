@@ -830,6 +830,9 @@ pub struct OfferStorageRequest {
     /// The page that the previous response has requested.
     #[prost(message, optional, tag = "6")]
     pub page: ::core::option::Option<StoragePage>,
+    /// Whether the datanode is a sidecar, which has no regions to list.
+    #[prost(bool, tag = "7")]
+    pub is_sidecar: bool,
 }
 /// One page of the listing of a storage.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -857,6 +860,9 @@ pub struct OfferStorageResponse {
     /// Whether the metadata store has no regions, so that `Operations.Recover` can adopt the storage.
     #[prost(bool, tag = "4")]
     pub is_recoverable: bool,
+    /// See `InstallationRecord.replaces`. A sidecar of that installation joins `installation`.
+    #[prost(fixed64, tag = "5")]
+    pub replaces: u64,
 }
 /// A datanode's description of the storage that holds its regions.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -906,6 +912,12 @@ pub struct WriteHealth {
     /// Whether a client's request has succeeded since the previous report.
     #[prost(bool, tag = "6")]
     pub requests_succeed: bool,
+    /// Present if the datanode is a sidecar.
+    #[prost(message, optional, tag = "7")]
+    pub calls: ::core::option::Option<HookCalls>,
+    /// Whether the datanode is an application that cannot serve without the keyspace that it names.
+    #[prost(bool, tag = "8")]
+    pub needs_keyspace: bool,
 }
 /// The regions in which clients' requests have failed or timed out for five seconds, or whose data is damaged.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -976,6 +988,20 @@ pub struct DirectoryLock {
     /// Boot id of the running kernel. A different value means that the machine has rebooted.
     #[prost(string, tag = "4")]
     pub boot_id: ::prost::alloc::string::String,
+}
+/// The results of a sidecar's calls of its application. They take the place of storage checks.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HookCalls {
+    /// The latest run of equal results. A run fails while the last call of every region has failed, and then counts
+    /// one failure each second. Absent before the first result.
+    #[prost(message, optional, tag = "1")]
+    pub run: ::core::option::Option<StorageChecks>,
+    /// Whether the process asks for one region, to show that its calls succeed.
+    #[prost(bool, tag = "2")]
+    pub wants_trial: bool,
+    /// Whether any call of this process has succeeded.
+    #[prost(bool, tag = "3")]
+    pub has_succeeded: bool,
 }
 /// Generated client implementations.
 pub mod supervisor_client {
@@ -1800,6 +1826,10 @@ pub struct CreateKeyspaceRequest {
     pub reason: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "7")]
     pub settings: ::core::option::Option<KeyspaceSettings>,
+    /// Whether a sidecar creates its own keyspace. The request then fails unless a sidecar of the keyspace is
+    /// connected and no recovery is running.
+    #[prost(bool, tag = "8")]
+    pub by_sidecar: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateKeyspaceResponse {
@@ -3016,6 +3046,9 @@ pub struct InstallationRecord {
     /// in new installations.
     #[prost(bool, tag = "4")]
     pub balances_by_default: bool,
+    /// The installation that the store held before `metactl recover` returned it to this one, or 0.
+    #[prost(fixed64, tag = "5")]
+    pub replaces: u64,
 }
 /// Identifies the one process of a node that may be granted leases.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3466,6 +3499,11 @@ pub struct StoredEvent {
     /// "console" if the actor used the web console. Otherwise empty.
     #[prost(string, tag = "12")]
     pub via: ::prost::alloc::string::String,
+    /// The keyspace and host of `node_id` and of `from_node_id`, as in `rooms@web-1`. Empty unless it is a sidecar.
+    #[prost(string, tag = "13")]
+    pub node_name: ::prost::alloc::string::String,
+    #[prost(string, tag = "14")]
+    pub from_node_name: ::prost::alloc::string::String,
 }
 /// A stored counter, such as the current term or the next region id.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3692,6 +3730,9 @@ pub struct Region {
     pub reads_per_second: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "21")]
     pub writes_per_second: ::core::option::Option<u64>,
+    /// The keyspace and host of the datanode if it is a sidecar, as in `rooms@web-1`. Empty from a standby.
+    #[prost(string, tag = "22")]
+    pub node_name: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListNodesRequest {
@@ -7221,6 +7262,10 @@ pub struct Event {
     pub actor_verified: bool,
     #[prost(string, tag = "15")]
     pub via: ::prost::alloc::string::String,
+    #[prost(string, tag = "16")]
+    pub node_name: ::prost::alloc::string::String,
+    #[prost(string, tag = "17")]
+    pub from_node_name: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CheckStoreRequest {}
@@ -7411,6 +7456,30 @@ pub struct RecordBackupRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecordBackupResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AssessKeyspaceRequest {
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AssessKeyspaceResponse {
+    /// The verdict on the keyspace's regions.
+    #[prost(message, optional, tag = "1")]
+    pub assessment: ::core::option::Option<Assessment>,
+    /// The leader's conditions, except those about other keyspaces and their storages, datanodes and regions.
+    #[prost(message, repeated, tag = "2")]
+    pub conditions: ::prost::alloc::vec::Vec<Condition>,
+    /// The state of failovers on the keyspace's storages.
+    #[prost(message, optional, tag = "3")]
+    pub failover: ::core::option::Option<GetFailoverResponse>,
+    #[prost(uint64, tag = "4")]
+    pub regions: u64,
+    /// Number of datanodes on those storages. `nodes_connected` counts those that send heartbeats.
+    #[prost(uint64, tag = "5")]
+    pub nodes: u64,
+    #[prost(uint64, tag = "6")]
+    pub nodes_connected: u64,
+}
 /// Generated client implementations.
 pub mod operations_client {
     #![allow(
@@ -7702,6 +7771,31 @@ pub mod operations_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("metasrv.v1.Operations", "AnnounceRestart"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the health of one keyspace, without the faults of other applications.
+        pub async fn assess_keyspace(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AssessKeyspaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AssessKeyspaceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.Operations/AssessKeyspace",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("metasrv.v1.Operations", "AssessKeyspace"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn get_failover(
@@ -8239,6 +8333,16 @@ pub mod operations_server {
             tonic::Response<super::AnnounceRestartResponse>,
             tonic::Status,
         >;
+        /// Returns the health of one keyspace, without the faults of other applications.
+        async fn assess_keyspace(
+            &self,
+            request: tonic::Request<super::AssessKeyspaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AssessKeyspaceResponse>,
+            tonic::Status,
+        > {
+            Err(tonic::Status::unimplemented("Operations::assess_keyspace is not implemented"))
+        }
         async fn get_failover(
             &self,
             request: tonic::Request<super::GetFailoverRequest>,
@@ -8821,6 +8925,51 @@ pub mod operations_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AnnounceRestartSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/metasrv.v1.Operations/AssessKeyspace" => {
+                    #[allow(non_camel_case_types)]
+                    struct AssessKeyspaceSvc<T: Operations>(pub Arc<T>);
+                    impl<
+                        T: Operations,
+                    > tonic::server::UnaryService<super::AssessKeyspaceRequest>
+                    for AssessKeyspaceSvc<T> {
+                        type Response = super::AssessKeyspaceResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AssessKeyspaceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Operations>::assess_keyspace(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AssessKeyspaceSvc(inner);
                         let codec = crate::codec::QuietCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -50,6 +50,9 @@ struct Arguments {
     /// Give regions followers in every seed, instead of every third
     #[arg(long)]
     followers: bool,
+    /// Run only the phase that checks healing and isolation
+    #[arg(long)]
+    healing: bool,
     /// With --seed: begin with this many minutes in which only datagrams fail
     #[arg(long, default_value_t = 0, value_name = "MINUTES")]
     steady: u32,
@@ -85,6 +88,7 @@ fn one(seed: u64, arguments: &Arguments) -> Result<bool, String> {
         mutation: arguments.without,
         short: arguments.short,
         followers: arguments.followers,
+        healing: arguments.healing,
         steady: Duration::from_secs(60) * arguments.steady,
     };
     let outcome = run(seed, look);
@@ -109,6 +113,7 @@ impl Arguments {
         arguments.extend(mutation.map(|mutation| format!("--without={}", mutation.name())));
         arguments.extend(self.short.then(|| "--short".to_owned()));
         arguments.extend(self.followers.then(|| "--followers".to_owned()));
+        arguments.extend(self.healing.then(|| "--healing".to_owned()));
         Ok(Runs { program, jobs: self.jobs, arguments })
     }
 }
@@ -127,6 +132,11 @@ fn many(arguments: &Arguments) -> Result<bool, String> {
     })?;
     match unread {
         Some(why) => Err(why),
+        // Such a batch injects none of the random faults that the report requires.
+        None if arguments.healing => {
+            println!("{} of {} seeds failed", report.failed.len(), arguments.seeds);
+            Ok(report.failed.is_empty())
+        }
         None if say(&report, began.elapsed()) => Ok(true),
         None => {
             let options = [runs.arguments, vec![format!("--from={first}")]].concat().join(" ");

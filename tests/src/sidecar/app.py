@@ -1,4 +1,7 @@
-"""The application of the sidecar's tests. It appends each call to calls.jsonl, and obeys knobs.json."""
+"""The application of the sidecar's tests. It appends each call to calls.jsonl, and obeys knobs.json.
+
+Each argument is the name of a knob that is switched on for this process alone.
+"""
 
 import itertools
 import json
@@ -24,7 +27,7 @@ COUNTERS = {f"counter-{digit}": digit * 16 for digit in "159d"}
 
 
 def knobs():
-    return json.loads((HERE / "knobs.json").read_text())
+    return json.loads((HERE / "knobs.json").read_text()) | dict.fromkeys(sys.argv[1:], True)
 
 
 def log(serial, **fields):
@@ -79,6 +82,8 @@ def run_hook(serial, hook, call):
     if hook == "open":
         newest = query("open", start=call["start"], end=call["end"]) if "postgres" in now else 0
         return (409, json.dumps({"epoch": newest})) if newest > call["epoch"] else (200, "")
+    if hook == "work" and now.get("throws"):
+        raise RuntimeError("a defect")
     if hook == "work" and now.get("fails"):
         return 500, "no database"
     if hook == "work":

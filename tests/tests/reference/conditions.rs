@@ -33,6 +33,9 @@ fn background(kind: Kind) -> &'static str {
         Kind::RestoreHeld | Kind::RestoreUnconfirmed => {
             "[Restore a backup](../operate/backup.md#restore-a-snapshot)"
         }
+        Kind::KeyspaceMissing | Kind::KeyspaceMisplaced => {
+            "[The sidecar's keyspace](../build/sidecar.md#the-keyspace)"
+        }
         Kind::DuplicateNodeId => "[Maintenance](../operate/maintenance.md)",
         Kind::DuplicateReplicaName | Kind::UnreachableAddress => "[Configuration](configuration.md)",
         Kind::ReplicaTooOld | Kind::LeaseBoundDatanodes => {

@@ -187,9 +187,18 @@ async fn one_certificate_serves_all_sidecars_of_one_keyspace() {
     let bundle = home.join("cluster/clients/jobs");
     let mut apps = Apps::new(home, &format!("--metasrv 127.0.0.1:{port} --bundle {}", bundle.display()));
     let first = apps.start(ROUTE).await;
-    first.process.wait_for_log("metactl keyspace create jobs --hash").await;
-    let admin = format!("--metasrv 127.0.0.1:{port} --bundle cluster/clients/admin");
-    assert_eq!(run(&format!("keyspace create jobs --hash --regions 1 --wait {admin}")).await.code, 0);
+    let as_client = async |name: &str, line: &str| {
+        run(&format!("{line} --metasrv 127.0.0.1:{port} --bundle cluster/clients/{name}")).await
+    };
+    assert_eq!(as_client("admin", "wait --for healthy --keyspace jobs --timeout 25s").await.code, 0);
+    for (line, why) in [
+        ("create other --hash --regions 1", "identity admin"),
+        ("create jobs --hash --regions 1025", "permits 1 to 1024"),
+        ("drop jobs --yes", "identity admin"),
+    ] {
+        let refused = as_client("jobs", &format!("keyspace {line}")).await;
+        assert!(refused.code != 0 && refused.said.contains(why), "{refused:?}");
+    }
     // This sidecar's port is in plaintext for the test's client, and forwards with TLS.
     let second = apps.start(&format!("{ROUTE} --tls-clients off")).await;
     let owner = async || {

@@ -43,7 +43,7 @@ async fn the_hooks_match_their_description_and_a_wrong_response_shows_in_status(
     let mut site = Site::start("5s", "").await;
     let sidecar = site.apps.start(&format!("{WORK} --http-addr {status_addr}")).await;
     let call = site.work_above(0).await;
-    assert_eq!(get(&status_addr, "/ready").await.unwrap().status, 200);
+    super::healing::responds(&status_addr, "/ready", 200, "ready").await;
     let worked = &api["components"]["schemas"]["Worked"]["properties"];
     for (name, schema) in worked.as_object().unwrap() {
         let maximum = schema["maximum"].as_u64().unwrap();

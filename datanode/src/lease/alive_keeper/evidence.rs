@@ -1,10 +1,16 @@
 //! The calls through which a service gives and reads the evidence of whether it can serve.
 
+use std::sync::atomic::Ordering;
+
 use metasrv_core::id::{Epoch, RegionId};
+use tokio::time::Instant;
 
 use super::RegionAliveKeeper;
-use crate::lease::requests::{RequestKind, TrackedRequest};
+use crate::lease::calls::CallLog;
+use crate::lease::requests::{MAX_ERROR_BYTES, RequestKind, TrackedRequest};
+use crate::lease::truncate_error;
 use crate::lease::write_health::WriteHealth;
+use crate::mutex::lock;
 
 impl RegionAliveKeeper {
     /// Returns the results of the latest storage checks, and the regions whose requests are stuck or fail.
@@ -23,6 +29,23 @@ impl RegionAliveKeeper {
         self.health.requests.begin(region, kind)
     }
 
+    /// Makes metasrv judge this process as a sidecar, by [`record_call`](Self::record_call). With `needs_trial`, it is
+    /// ready only after a call has succeeded. Call this before the heartbeats start.
+    #[doc(hidden)]
+    pub fn act_as_sidecar(&self, needs_trial: bool) {
+        *lock(&self.health.calls) = Some(CallLog::new(needs_trial));
+        self.health.needs_keyspace.store(true, Ordering::Relaxed);
+    }
+
+    /// Records the result of a sidecar's call of its application.
+    #[doc(hidden)]
+    pub fn record_call(&self, region: RegionId, began: Instant, error: Option<&str>) {
+        let error = error.map(|error| truncate_error(error, MAX_ERROR_BYTES));
+        if lock(&self.health.calls).as_mut().is_some_and(|calls| calls.record(region, began, error)) {
+            self.health.changed.notify_one();
+        }
+    }
+
     /// Reports that an open region lacks part of its data, or withdraws that report with `None`.
     ///
     /// The region keeps serving, but the cluster is unhealthy. `metactl region accept-loss` opens the region again,
@@ -35,7 +58,8 @@ impl RegionAliveKeeper {
     /// is one, so that a rolling restart stops at a wrong address, certificate or mount.
     ///
     /// The process must pass one storage check, and the metasrv leader must reach its port, unless a firewall keeps
-    /// the leader from all ports. From then on the result stays `None`, also during an outage.
+    /// the leader from all ports. From then on the result stays `None`, also during an outage. The only exception is
+    /// a node of the shard layer, which is not ready while its keyspace is missing or on another storage.
     pub fn readiness_obstacle(&self) -> Option<String> {
         self.health.readiness_obstacle(self.server.abilities().storage_check.is_some())
     }

@@ -211,7 +211,8 @@ function details(node) {
   const regions = card({ title: "Regions", aside }, answered(ask("regions", { ...regionsOf(node), limit: 20 }), regionTable));
   const left = h("div.stack", card({ title: "Actions" }, actions.lines(actions.ofNode(node))), regions, busiest(node));
   const right = h("div.stack", moving(workAt(node, "from_node_id")), related("Recent events", { node: node.node_id }));
-  return [mayStop(node), card(dated(`Datanode ${node.node_id}`), about, probe), h("div.columns", left, right)];
+  const title = `Datanode ${node.node_id}${node.node_name ? ` (${node.node_name})` : ""}`;
+  return [mayStop(node), card(dated(title), about, probe), h("div.columns", left, right)];
 }
 
 export function one(id, { cluster }) {

@@ -57,7 +57,8 @@ export const regionLink = (id) => id && link(`regions/${id}`, {}, `region ${id}`
 
 export function nodeLink(row, id = row.node_id) {
   const cluster = clusterOf(row);
-  return id && link(`nodes/${id}`, { cluster }, `datanode ${id}`, cluster && ` of cluster ${cluster}`);
+  const name = id === row.node_id ? row.node_name : id === row.from_node_id && row.from_node_name;
+  return id && link(`nodes/${id}`, { cluster }, `datanode ${id}`, cluster && ` of cluster ${cluster}`, name && ` (${name})`);
 }
 
 /** Renders a card with a heading, and optional `aside` content next to the heading. */

@@ -5,20 +5,22 @@ use std::time::Duration;
 
 use metasrv_base::format::format_duration;
 use metasrv_base::limits::MAX_FAILOVER_PAUSE;
-use metasrv_core::failover_brake::BrakeDecision;
+use metasrv_core::failover_brake::{BrakeDecision, PauseReason};
 use metasrv_core::id::{ClusterId, RegionId};
+use metasrv_core::pool::{Pool, PoolKey};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::set_failover_request::Order;
 use metasrv_proto::admin::{
-    Assessment, FencingRequest, FencingResponse, GetFailoverRequest, GetFailoverResponse, SetFailoverRequest,
-    SetMaintenanceRequest, StuckRegion,
+    AssessKeyspaceRequest, AssessKeyspaceResponse, Assessment, Cause, FencingRequest, FencingResponse,
+    GetFailoverRequest, GetFailoverResponse, SetFailoverRequest, SetMaintenanceRequest, StuckRegion,
 };
 use metasrv_store::schema::event;
 use metasrv_store::store::fenced::Write;
 
 use super::background::{commit_and_reply, origin};
-use super::diagnosis::{assessment, holds};
+use super::diagnosis::{assessment, holds, keyspace_health};
 use super::queue::Command;
+use crate::context::Context;
 use crate::context::settings::{self, ReportTarget, SettingChange, SettingSubject};
 use crate::state::ControlState;
 use metasrv_leader::{ControlError, Reply, answer};
@@ -33,7 +35,8 @@ impl Command for SetFailoverRequest {
 
     fn run(self, state: &mut ControlState, reply: Reply<GetFailoverResponse>, now: BootTime) {
         let cx = &mut state.cx;
-        let brake_holds = !matches!(holds::brake_alone(cx, now), BrakeDecision::Proceed { .. });
+        let brake_holds =
+            !matches!(cx.brake_alone(cx.worst_pool(|_| true), now), BrakeDecision::Proceed { .. });
         let change_origin = origin(cx, &self.reason, now);
         let (pauses, lasts_ms) = match self.order {
             Some(Order::PauseMs(ms)) => (true, ms),
@@ -119,6 +122,22 @@ impl Command for Assess {
     }
 }
 
+/// Returns the health of one keyspace, without the faults of other applications.
+impl Command for AssessKeyspaceRequest {
+    type Response = AssessKeyspaceResponse;
+
+    fn run(self, state: &mut ControlState, reply: Reply<AssessKeyspaceResponse>, now: BootTime) {
+        // The count of all regions notes since when each datanode has been opening one.
+        assessment::assess(state, now);
+        let cx = &state.cx;
+        let response = keyspace_health::assess(cx, &self.keyspace, now).map(|(response, pools)| {
+            let failover = pool_verdict(cx, cx.worst_pool(|pool| pools.contains(pool)), Vec::new(), now);
+            AssessKeyspaceResponse { failover: Some(failover), ..response }
+        });
+        answer(reply, response);
+    }
+}
+
 /// Shows whether the leader relies on storages to fence old writers, or switches that on or off.
 impl Command for FencingRequest {
     type Response = FencingResponse;
@@ -158,9 +177,19 @@ fn failover_state(state: &mut ControlState, cluster: Option<ClusterId>) -> GetFa
 /// Returns the state of automatic failover without the waiting regions, each of which costs a route lookup.
 fn failover_verdict(state: &mut ControlState) -> GetFailoverResponse {
     let now = state.cx.leader.clock().now();
-    let mut causes = assessment::assess(state, now).causes;
-    let cx = &state.cx;
-    let mut holds = holds::failover_holds(cx, false, now);
+    let causes = assessment::assess(state, now).causes;
+    pool_verdict(&state.cx, state.cx.worst_pool(|_| true), causes, now)
+}
+
+/// Returns the state of automatic failover in one pool. `None` stands for a pool without silent members.
+fn pool_verdict(
+    cx: &Context,
+    pool: Option<&PoolKey>,
+    mut causes: Vec<Cause>,
+    now: BootTime,
+) -> GetFailoverResponse {
+    let counts = pool.and_then(|key| cx.pools.get(key)).map_or(cx.node_counts, Pool::counts);
+    let mut holds = holds::failover_holds(cx, pool, false, now);
     holds.retain(|hold| causes.iter().all(|it| it.code != hold.code));
     causes.extend(holds);
     let order = cx.settings.failover_record(now);
@@ -168,17 +197,21 @@ fn failover_verdict(state: &mut ControlState) -> GetFailoverResponse {
         let reason = if order.reason.is_empty() { String::new() } else { format!(": {}", order.reason) };
         ("hold", format!("maintenance mode is on{reason}"))
     } else {
-        match cx.brake_decision_for_operator(now) {
+        match cx.brake_decision_for_operator(pool, now) {
             BrakeDecision::Proceed { .. } => ("proceed", String::new()),
-            BrakeDecision::ReapedOnly { why, .. } => ("reaped_only", why.describe(now).to_string()),
-            BrakeDecision::Paused { why } => ("hold", why.describe(now).to_string()),
+            BrakeDecision::ReapedOnly { why: why @ PauseReason::Stalled { .. }, .. } => {
+                ("reaped_only", why.describe(now).to_string())
+            }
+            BrakeDecision::ReapedOnly { why, .. } | BrakeDecision::Paused { why } => {
+                ("hold", why.describe(now).to_string())
+            }
         }
     };
     GetFailoverResponse {
         verdict: verdict.to_owned(),
         why,
-        nodes: count(cx.node_counts.nodes),
-        silent: count(cx.node_counts.silent),
+        nodes: count(counts.nodes),
+        silent: count(counts.silent),
         paused_until_ms: order.paused_until_ms,
         resumed_until_ms: order.resumed_until_ms,
         maintenance: order.maintenance,

@@ -9,13 +9,14 @@ pub mod take_overs;
 pub mod tasks;
 pub mod view;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_base::peer::PeerConnector;
 use metasrv_core::failover_brake::{BrakeDecision, FailoverBrake, FleetHealth, Limits};
 use metasrv_core::id::{ClusterId, NodeKey, RegionId};
+use metasrv_core::pool::{Pool, PoolKey};
 use metasrv_core::procedure::Kind;
 use metasrv_core::sharding::SplitKeyResult;
 use metasrv_core::time::BootTime;
@@ -45,19 +46,22 @@ pub struct Context {
     pub mailbox: Arc<HeartbeatMailbox>,
     pub peers: PeerConnector,
     pub settings: OperatorSettings,
+    /// The operator's pause or override, and the hold after a stall. These apply to all pools.
     pub brake: FailoverBrake,
+    /// The pools that have a silent or doubted member, or whose brake is engaged.
+    pub pools: BTreeMap<PoolKey, Pool>,
     pub claims: Claims,
     /// Datanodes that have regions and are lost, or whose recorded process has ended.
     pub lost_nodes: BTreeSet<NodeKey>,
+    /// Those of `lost_nodes` that are only silent, by pool.
+    pub silent_by_pool: BTreeMap<PoolKey, BTreeSet<NodeKey>>,
     /// Lost datanodes whose regions no other datanode can take.
     pub stranded_nodes: BTreeSet<NodeKey>,
     /// Exited or lost datanodes that have an automatic id and no regions.
     pub gone_for_good: Vec<NodeKey>,
     /// Datanodes that are not suspect yet, but whose stream has ended or whose heartbeat is overdue.
     pub doubted_nodes: BTreeSet<NodeKey>,
-    /// Whether failovers wait a moment, because the loss of `doubted_nodes` would engage the brake.
-    pub is_brake_undecided: bool,
-    /// The latest count of all datanodes and of the silent ones.
+    /// The number of live datanodes, which stands for the counts of a pool without silent members.
     pub node_counts: FleetHealth,
     pub take_overs: TakeOvers,
     /// Replies to queries for split keys that the schedulers have not received yet.
@@ -99,7 +103,8 @@ impl Context {
             stranded_nodes: BTreeSet::new(),
             gone_for_good: Vec::new(),
             doubted_nodes: BTreeSet::new(),
-            is_brake_undecided: false,
+            pools: BTreeMap::new(),
+            silent_by_pool: BTreeMap::new(),
             node_counts: FleetHealth::default(),
             take_overs: TakeOvers::default(),
             split_hints: Vec::new(),
@@ -122,17 +127,49 @@ impl Context {
         self.leader.nodes().set_balanced(self.settings.balance_mode() == BalanceMode::On);
     }
 
-    /// Returns whether the brake allows more failovers, and how many.
-    pub fn brake_decision(&self, now: BootTime) -> BrakeDecision {
-        self.brake.verdict(self.claims.count(Kind::Failover), now)
+    /// Returns the pool of a datanode. Do not call this while holding an entry of the node table.
+    pub fn pool_of(&self, node: &NodeKey) -> Option<PoolKey> {
+        Some(self.leader.nodes().get(node)?.pool(node))
+    }
+
+    /// Returns the pool with the most silent members among the wanted ones. Pools whose brake is engaged come first.
+    pub fn worst_pool(&self, is_wanted: impl Fn(&PoolKey) -> bool) -> Option<&PoolKey> {
+        let ranked = self.pools.iter().map(|(key, pool)| ((pool.is_engaged(), pool.counts().silent), key));
+        ranked.filter(|(rank, key)| *rank > (false, 0) && is_wanted(key)).max().map(|(_, key)| key)
+    }
+
+    /// Returns whether more failovers may start in a pool, and how many. With `None`, only what applies to all pools
+    /// counts.
+    pub fn brake_decision(&self, pool: Option<&PoolKey>, now: BootTime) -> BrakeDecision {
+        self.decide_with(&self.brake, pool, now)
     }
 
     /// Like [`Context::brake_decision`], but includes a pause or resume that the brake only receives on the
     /// next tick. An operator must see the effect of a command in its reply.
-    pub fn brake_decision_for_operator(&self, now: BootTime) -> BrakeDecision {
+    pub fn brake_decision_for_operator(&self, pool: Option<&PoolKey>, now: BootTime) -> BrakeDecision {
         let mut brake = self.brake.clone();
         self.settings.apply_to(&mut brake, now);
-        brake.verdict(self.claims.count(Kind::Failover), now)
+        self.decide_with(&brake, pool, now)
+    }
+
+    /// Like [`Context::brake_decision`], but without an operator's pause or override.
+    pub fn brake_alone(&self, pool: Option<&PoolKey>, now: BootTime) -> BrakeDecision {
+        let mut brake = self.brake.clone();
+        brake.resume(BootTime::ZERO);
+        self.decide_with(&brake, pool, now)
+    }
+
+    /// Returns whether silence alone causes no failover in a pool now.
+    pub fn is_braked(&self, pool: Option<&PoolKey>, now: BootTime) -> bool {
+        !matches!(self.brake_decision(pool, now), BrakeDecision::Proceed { .. })
+    }
+
+    fn decide_with(&self, common: &FailoverBrake, pool: Option<&PoolKey>, now: BootTime) -> BrakeDecision {
+        let in_flight = self.claims.count(Kind::Failover);
+        match pool.and_then(|pool| self.pools.get(pool)) {
+            Some(pool) => pool.decide(common, in_flight, now),
+            None => common.verdict(in_flight, now),
+        }
     }
 }
 

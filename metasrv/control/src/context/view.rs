@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use metasrv_core::failover::{AssignedRegion, Tenure, Unserved};
-use metasrv_core::failover_brake::BrakeDecision;
 use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId, Role};
 use metasrv_core::placement::{Candidate, Group, Needs, SchedulingState};
+use metasrv_core::pool::PoolKey;
 use metasrv_core::procedure::Kind as ProcedureKind;
 use metasrv_core::sharding::SchedulingPause;
 use metasrv_core::time::BootTime;
@@ -195,19 +195,30 @@ pub fn scheduling_of_all(cx: &Context, now: BootTime) -> BTreeMap<NodeKey, NodeS
     datanodes.map(|entry| (*entry.key(), scheduling(cx, entry.key(), now))).collect()
 }
 
-/// Returns the reason why schedulers may not start anything in the cluster now, if there is one.
-pub fn scheduling_pause(cx: &Context, cluster: ClusterId, now: BootTime) -> Option<SchedulingPause> {
+/// Returns the reason why schedulers may not start anything in any pool now, if there is one.
+pub fn common_pause(cx: &Context, now: BootTime) -> Option<SchedulingPause> {
+    let brake = || cx.is_braked(None, now).then_some(SchedulingPause::Brake);
+    cx.settings.maintenance().then_some(SchedulingPause::Maintenance).or_else(brake)
+}
+
+/// Returns the pools of a cluster whose own brake or failovers pause the schedulers.
+pub fn paused_pools(cx: &Context, cluster: ClusterId, now: BootTime) -> BTreeMap<PoolKey, SchedulingPause> {
     // Regions without a target may wait forever, and must not stop the scheduling of the others.
-    let has_lost_node = cx.lost_nodes.difference(&cx.stranded_nodes).any(|node| node.cluster == cluster);
-    if cx.settings.maintenance() {
-        Some(SchedulingPause::Maintenance)
-    } else if !matches!(cx.brake_decision(now), BrakeDecision::Proceed { .. }) {
-        Some(SchedulingPause::Brake)
-    } else if has_lost_node || cx.claims.count(ProcedureKind::Failover) > 0 {
-        Some(SchedulingPause::Failover)
-    } else {
-        cx.claims.has_drain(cluster).then_some(SchedulingPause::Drain)
-    }
+    let lost = cx.lost_nodes.difference(&cx.stranded_nodes).copied().filter(|node| node.cluster == cluster);
+    let failovers =
+        cx.claims.transfers(cluster).filter(|it| cx.claims.has(ProcedureKind::Failover, it.region));
+    let busy = lost.chain(failovers.map(|it| NodeKey::datanode(cluster, it.to)));
+    let mut paused: BTreeMap<_, _> =
+        busy.filter_map(|node| Some((cx.pool_of(&node)?, SchedulingPause::Failover))).collect();
+    let braked = cx.pools.keys().filter(|pool| pool.cluster() == cluster && cx.is_braked(Some(pool), now));
+    paused.extend(braked.map(|pool| (pool.clone(), SchedulingPause::Brake)));
+    paused
+}
+
+/// Returns whether schedulers may not start anything on a datanode now.
+pub fn is_paused(cx: &Context, node: &NodeKey, now: BootTime) -> bool {
+    common_pause(cx, now).is_some()
+        || cx.pool_of(node).is_some_and(|pool| paused_pools(cx, node.cluster, now).contains_key(&pool))
 }
 
 /// Counts one region of the group fewer on the datanode.

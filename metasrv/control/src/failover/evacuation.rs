@@ -139,7 +139,7 @@ fn plan(
         grant_wait: cx.leader.timing().grant_wait(),
         old_leases_expired_at: cx.leader.leadership().old_leases_expired_at(),
         storages_refuse: source.is_fenced,
-        verdict: &cx.brake_decision(now),
+        verdict: &cx.brake_decision(cx.pool_of(&node).as_ref(), now),
         restarting: &cx.settings.restarting_nodes(cluster, now),
         candidates: &view::candidates(cx, cluster, now),
         groups: counted.map_or(&no_groups, |counted| &counted.groups),

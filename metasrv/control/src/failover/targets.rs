@@ -1,19 +1,37 @@
-//! Narrows and widens the choice of datanodes for one failover plan.
+//! Narrows and widens the choice of sources and targets for one failover plan.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use metasrv_core::failover::Unserved;
+use metasrv_core::failover_brake::BrakeDecision;
 use metasrv_core::follower::{FollowerState, Successors};
 use metasrv_core::id::{ClusterId, NodeKey, RegionId};
 use metasrv_core::placement::{Candidate, Reach, admit_failing_openers, admit_last_resorts};
 use metasrv_core::quarantine::FailureRecord;
 use metasrv_core::time::BootTime;
 
-use super::LostNodeSnapshot;
+use super::{LostNodeSnapshot, MAX_WAITING_REGIONS};
 use crate::context::{Context, view};
 
 /// Maximum number of datanodes that are offered for the retry of one region.
 const MAX_UNTRIED: usize = 64;
+
+/// Removes the datanodes whose regions must wait for a brake or an operator. Returns enough of them to explain the wait.
+pub fn remove_held(cx: &Context, sources: &mut BTreeSet<NodeKey>, now: BootTime) -> Vec<NodeKey> {
+    if matches!(cx.brake_decision(None, now), BrakeDecision::Paused { .. }) {
+        return std::mem::take(sources).into_iter().take(MAX_WAITING_REGIONS).collect();
+    }
+    let mut held = Vec::new();
+    for (pool, silent) in &cx.silent_by_pool {
+        if cx.is_braked(Some(pool), now) {
+            held.extend(silent.iter().take(MAX_WAITING_REGIONS - held.len()));
+        } else if !cx.pools.get(pool).is_some_and(|pool| pool.is_undecided(now)) {
+            continue;
+        }
+        silent.iter().for_each(|node| _ = sources.remove(node));
+    }
+    held
+}
 
 /// Returns the possible targets. `has_lost_node` means that some of the regions have no datanode to wait for.
 pub fn candidates(cx: &Context, cluster: ClusterId, has_lost_node: bool, now: BootTime) -> Vec<Candidate> {
@@ -57,4 +75,28 @@ pub fn prefer_untried(
         }
     }
     retried
+}
+
+/// Makes the plan send a region that may have crashed an application to a sidecar whose calls succeed. A crash on any
+/// other sidecar would not tell the region from a bad release.
+pub fn prefer_proven(
+    cx: &Context,
+    sources: &[LostNodeSnapshot],
+    candidates: &[Candidate],
+    successors: &mut Successors,
+) {
+    let calls_of = |node: &NodeKey| cx.leader.nodes().get(node)?.write_health.vitals.calls();
+    for source in sources.iter().filter(|it| calls_of(&it.key).is_some()) {
+        let suspects: Vec<_> =
+            source.regions.iter().filter(|it| cx.leader.strikes(it.region).0 > 0).collect();
+        let Some(storage) = suspects.first().map(|it| it.needs().storage) else { continue };
+        let peers = candidates
+            .iter()
+            .filter(|it| it.storage == storage)
+            .map(|it| NodeKey { id: it.node, ..source.key });
+        let proven = peers.filter(|peer| calls_of(peer).is_some_and(|calls| calls.succeed()));
+        let preferred: Vec<_> =
+            proven.take(MAX_UNTRIED).map(|peer| (peer.id, FollowerState::Loading)).collect();
+        successors.followers.extend(suspects.iter().map(|it| (it.region, preferred.clone())));
+    }
 }

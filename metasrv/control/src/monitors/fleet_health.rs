@@ -1,7 +1,5 @@
-//! Counts the silent datanodes, passes the count to the failover brake, and reports the brake's state.
-//!
-//! The brake counts the datanodes of all clusters together, because a fault of this leader's network silences
-//! datanodes in every cluster.
+//! Counts the silent datanodes of each [pool](metasrv_core::pool), passes the counts to the pool's failover brake, and
+//! reports the brakes' states.
 //!
 //! In fencing mode, datanodes that fail together are detected one after another. A datanode whose regions have moved
 //! therefore still counts until it has been silent for a whole lease, as it would without that mode.
@@ -10,15 +8,16 @@
 //! count runs only ten times per second, which is as fast as silence can be detected. It also runs when a
 //! process is known to have ended or a datanode's regions have moved away, after [`Context::walk_gap`] at most.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use metasrv_core::detector::{Health, SilenceClock};
-use metasrv_core::failover_brake::{self, BrakeDecision, PauseReason};
+use metasrv_core::failover_brake::{BrakeDecision, FleetHealth, PauseReason};
 use metasrv_core::guard::Safeguard;
 use metasrv_core::id::{NodeKey, Role};
-use metasrv_core::incarnation::Holds;
+use metasrv_core::pool::{Census, PoolKey};
 use metasrv_core::time::BootTime;
+use metasrv_proto::admin::StoredEvent;
 use metasrv_store::schema::event;
 
 use super::{fencing, presence};
@@ -27,9 +26,6 @@ use metasrv_leader::{Node, NodeGauges};
 
 /// Interval between checks for copied storages, and for datanodes that need leases.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The longest time for which failovers wait to see whether the brake engages.
-const MAX_UNDECIDED: Duration = Duration::from_secs(1);
 
 /// The schedule of datanode counts, and the brake state that was last reported.
 #[derive(Default)]
@@ -42,11 +38,10 @@ pub struct FleetMonitor {
     check_at: BootTime,
     /// The lost datanodes that had regions, until they have been silent for a lease.
     recent_losses: BTreeSet<NodeKey>,
-    /// Since when the doubted datanodes have been enough to engage the brake.
-    undecided_since: Option<BootTime>,
+    /// Whether an operator's pause was logged, and its end was not.
     is_pause_logged: bool,
-    /// Whether the history's latest brake event is `brake_engaged`.
-    is_pause_recorded: bool,
+    /// The pools whose latest brake event is `brake_engaged`.
+    engaged: BTreeSet<PoolKey>,
     /// The reason for holding failovers that the gauge shows. The outer `None` means that the gauge was never
     /// set.
     gauge_reason: Option<Option<&'static str>>,
@@ -74,49 +69,50 @@ impl FleetMonitor {
 
     fn count(&mut self, cx: &mut Context, now: BootTime) {
         let listening = cx.leader.nodes().silence_clock();
-        let mut counted = failover_brake::FleetHealth::default();
+        let mut troubled = BTreeSet::new();
         let mut measured = NodeGauges::default();
         let mut gone = BTreeSet::new();
         let (mut not_lost, mut holders) = (0_usize, 0_usize);
         let (mut changed, mut died, mut gone_for_good) = (Vec::new(), Vec::new(), Vec::new());
-        let (earlier_losses, mut doubted_holders) = (std::mem::take(&mut self.recent_losses), 0);
+        let earlier_losses = std::mem::take(&mut self.recent_losses);
+        cx.silent_by_pool.clear();
         cx.doubted_nodes.clear();
         for entry in cx.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode) {
             let health = cx.leader.nodes().health(&entry, &listening, now);
             if presence::has_changed(cx, entry.key(), &entry, &health, now) {
                 changed.push(*entry.key());
             }
-            let holds = if entry.regions.is_empty() { Holds::Nothing } else { Holds::Regions };
+            let has_regions = !entry.regions.is_empty();
             let is_recent = matches!(health, Health::Lost { .. })
-                && (holds == Holds::Regions || earlier_losses.contains(entry.key()))
+                && (has_regions || earlier_losses.contains(entry.key()))
                 && presence::silence(cx, &entry, now) < cx.leader.timing().region_lease
                 && Safeguard::RecentLossesCount.is_enabled();
             self.recent_losses.extend(is_recent.then_some(*entry.key()));
-            if matches!(health, Health::Alive) || !is_expected(cx, entry.key(), &entry, now) {
-                counted.count(&health, if is_recent { Holds::Regions } else { holds });
-            }
-            if matches!(health, Health::Alive) && is_doubted(&entry, &listening, now) {
-                cx.doubted_nodes.insert(*entry.key());
-                doubted_holders +=
-                    usize::from(holds == Holds::Regions && !is_expected(cx, entry.key(), &entry, now));
+            let is_doubted = matches!(health, Health::Alive) && is_doubted(&entry, &listening, now);
+            cx.doubted_nodes.extend(is_doubted.then_some(*entry.key()));
+            if (is_doubted || !matches!(health, Health::Alive)) && (has_regions || is_recent) {
+                troubled.insert(entry.pool(entry.key()));
             }
             match health {
                 Health::Alive => measured.alive += 1,
                 Health::Suspect { .. } => measured.suspect += 1,
-                Health::Lost { .. } if holds == Holds::Regions => measured.lost += 1,
+                Health::Lost { .. } if has_regions => measured.lost += 1,
                 Health::Lost { .. } => {}
             }
             if !matches!(health, Health::Lost { .. }) {
                 not_lost += 1;
-                holders += usize::from(holds == Holds::Regions);
+                holders += usize::from(has_regions);
             }
             let is_down = entry.is_dead() || matches!(health, Health::Lost { .. });
-            let is_awaited = holds == Holds::Regions || !entry.is_automatic(entry.key());
+            let is_awaited = has_regions || !entry.is_automatic(entry.key());
             measured.missing += usize::from(is_down && is_awaited && !cx.settings.is_cordoned(entry.key()));
             gone_for_good.extend((is_down && !is_awaited).then_some(*entry.key()));
             died.extend((is_down && entry.has_uncounted_death()).then_some(*entry.key()));
-            if holds == Holds::Regions && is_down {
+            if has_regions && is_down {
                 gone.insert(*entry.key());
+                if !entry.is_dead() {
+                    cx.silent_by_pool.entry(entry.pool(entry.key())).or_default().insert(*entry.key());
+                }
                 measured.waiting += entry.regions.len();
                 if entry.writes_past_lease && !entry.is_dead() {
                     measured.past_lease += entry.regions.len();
@@ -131,59 +127,86 @@ impl FleetMonitor {
         for node in &changed {
             presence::report_change(cx, node, now);
         }
+        cx.node_counts = FleetHealth { nodes: measured.alive, silent: 0 };
         cx.leader.set_node_gauges(measured);
         cx.leader.adjust_heartbeat_interval(not_lost);
         cx.leader.set_fleet_size(not_lost, holders);
-        cx.brake.observe(counted, now);
-        let at_worst = failover_brake::FleetHealth { silent: counted.silent + doubted_holders, ..counted };
-        let is_open =
-            !gone.is_empty() && cx.brake.is_engaged_by(at_worst) && !cx.brake.is_engaged_by(counted);
-        self.undecided_since = is_open.then(|| self.undecided_since.unwrap_or(now));
-        cx.is_brake_undecided = self.undecided_since.is_some_and(|since| now.since(since) < MAX_UNDECIDED);
+        self.observe_pools(cx, troubled, now);
         cx.lost_nodes = gone;
         // The brake still counts a recent loss.
         gone_for_good.retain(|key| !self.recent_losses.contains(key));
         cx.gone_for_good = gone_for_good;
-        cx.node_counts = counted;
         self.counted_at = Some(now);
     }
 
-    /// Logs and records each change between paused and running failovers once.
-    fn report_brake(&mut self, cx: &Context, now: BootTime) {
-        let verdict = cx.brake_decision(now);
-        self.update_metric(cx, &verdict);
-        // An operator's pause has its own event, and hides the brake's own decision.
-        match &verdict {
-            BrakeDecision::Paused { why: PauseReason::Operator { .. } } => {}
-            BrakeDecision::Paused { why } if !self.is_pause_recorded => {
-                cx.leader.record_event(event::brake_engaged(&why.describe(now).to_string()));
-                self.is_pause_recorded = true;
-            }
-            BrakeDecision::Paused { .. } => {}
-            BrakeDecision::ReapedOnly { .. } | BrakeDecision::Proceed { .. } => {
-                if std::mem::take(&mut self.is_pause_recorded) {
-                    cx.leader.record_event(event::brake_released());
+    /// Passes the members of each troubled pool to its brake. A fleet without silence costs no second walk.
+    fn observe_pools(&self, cx: &mut Context, troubled: BTreeSet<PoolKey>, now: BootTime) {
+        cx.pools.retain(|key, pool| pool.is_engaged() || troubled.contains(key));
+        let keys = troubled.into_iter().chain(cx.pools.keys().cloned());
+        let mut censuses: BTreeMap<PoolKey, Census> = keys.map(|key| (key, Census::default())).collect();
+        if censuses.is_empty() {
+            return;
+        }
+        let listening = cx.leader.nodes().silence_clock();
+        for node in cx.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode) {
+            let key = node.key();
+            let Some(census) = censuses.get_mut(&node.pool(key)) else { continue };
+            let matters = (!node.regions.is_empty() || self.recent_losses.contains(key))
+                && !is_expected(cx, key, &node, now);
+            if matches!(cx.leader.nodes().health(&node, &listening, now), Health::Alive) {
+                let (is_doubted, joined_at) =
+                    (cx.doubted_nodes.contains(key), node.balance_history.joined_at);
+                census.add_live(is_doubted && matters);
+                // A replacement that joined in an earlier term got no regions while the brake was engaged.
+                if node.seen_in_term && !is_doubted && (joined_at.is_some() || node.regions.is_empty()) {
+                    census.add_newcomer(key.id, (joined_at, node.record_revision));
                 }
+            } else if matters {
+                let silence = presence::silence(cx, &node, now);
+                let heard = (node.seen_in_term.then(|| now.before(silence)), node.record_revision);
+                census.add_silent(key.id, heard, node.is_automatic(key), silence);
             }
         }
-        let held = match &verdict {
-            BrakeDecision::Paused { why } if !self.is_pause_logged => {
-                let message = match why {
-                    PauseReason::Operator { .. } => "automatic failovers are paused",
-                    _ => "the brake holds automatic failovers",
-                };
-                tracing::warn!(term = %cx.leader.term(), why = %why.describe(now), "{message}");
-                true
+        for (key, census) in censuses {
+            let has_lost_member = cx.silent_by_pool.contains_key(&key);
+            cx.pools.entry(key).or_default().observe(census, has_lost_member, now);
+        }
+    }
+
+    /// Logs and records each change between held and running failovers once.
+    fn report_brake(&mut self, cx: &Context, now: BootTime) {
+        let (verdict, term) = (cx.brake_decision(cx.worst_pool(|_| true), now), cx.leader.term());
+        self.update_metric(cx, &verdict);
+        // An operator's pause has its own event, and hides the decisions of the brakes.
+        if let BrakeDecision::Paused { why: why @ PauseReason::Operator { .. } } = &verdict {
+            if !std::mem::replace(&mut self.is_pause_logged, true) {
+                tracing::warn!(%term, why = %why.describe(now), "automatic failovers are paused");
             }
-            BrakeDecision::Paused { .. } => true,
-            BrakeDecision::ReapedOnly { .. } | BrakeDecision::Proceed { .. } => {
-                if self.is_pause_logged {
-                    tracing::info!(term = %cx.leader.term(), "automatic failovers have resumed");
-                }
-                false
+            return;
+        }
+        if std::mem::take(&mut self.is_pause_logged) {
+            tracing::info!(%term, "automatic failovers have resumed");
+        }
+        let record = |pool: &PoolKey, mut event: StoredEvent| {
+            if !pool.storage().is_empty() {
+                event.why += &format!(" (storage {})", pool.storage());
             }
+            cx.leader.record_event(StoredEvent { cluster_id: pool.cluster().0, ..event });
         };
-        self.is_pause_logged = held;
+        let mut released = std::mem::take(&mut self.engaged);
+        for (pool, _) in cx.pools.iter().filter(|(_, pool)| pool.is_engaged()) {
+            let BrakeDecision::ReapedOnly { why, .. } = cx.brake_decision(Some(pool), now) else { continue };
+            self.engaged.insert(pool.clone());
+            if !released.remove(pool) {
+                let why = why.describe(now).to_string();
+                tracing::warn!(%term, storage = pool.storage(), %why, "the brake holds automatic failovers");
+                record(pool, event::brake_engaged(&why));
+            }
+        }
+        for pool in released {
+            tracing::info!(%term, storage = pool.storage(), "automatic failovers have resumed");
+            record(&pool, event::brake_released());
+        }
     }
 
     /// Updates the gauge that shows why failovers are held.

@@ -13,11 +13,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use metasrv_core::failover_brake::BrakeDecision;
 use metasrv_core::follower::plan::{Host, Presence};
 use metasrv_core::health_verdict::Contact;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId, Role};
 use metasrv_core::impairment::Fitness;
+use metasrv_core::pool::PoolKey;
 use metasrv_core::time::BootTime;
 
 use crate::context::followers::Preload;
@@ -71,9 +71,11 @@ pub struct FollowerMonitor {
 struct Inputs {
     /// The datanodes of each cluster, sorted by id.
     hosts: BTreeMap<ClusterId, Vec<Host>>,
-    /// The clusters with datanodes that have not reconnected to this leader yet. New copies would all go to the
+    /// The pools with datanodes that have not reconnected to this leader yet. New copies would all go to the
     /// first few that have.
-    reconnecting: BTreeSet<ClusterId>,
+    reconnecting: BTreeSet<PoolKey>,
+    /// The pools whose brake is engaged.
+    held_pools: BTreeSet<PoolKey>,
     is_held: bool,
     claimed: BTreeSet<RegionId>,
     /// The regions that their datanodes cannot open. Such a failure can end without a change of the route.
@@ -154,8 +156,8 @@ impl FollowerMonitor {
         let mut inputs = Inputs {
             hosts: BTreeMap::new(),
             reconnecting: BTreeSet::new(),
-            is_held: cx.settings.maintenance()
-                || !matches!(cx.brake_decision(now), BrakeDecision::Proceed { .. }),
+            held_pools: cx.pools.keys().filter(|pool| cx.is_braked(Some(pool), now)).cloned().collect(),
+            is_held: view::common_pause(cx, now).is_some(),
             claimed: cx.claims.regions(),
             failed: BTreeSet::new(),
             preloads: cx.followers.preloads.clone(),
@@ -176,7 +178,7 @@ impl FollowerMonitor {
                 let versions = [nonce, node.regions.revision(), reports.version];
                 inputs.version = versions.into_iter().fold(inputs.version, u64::wrapping_add);
                 inputs.failed.extend(node.failures.keys().filter(|id| node.failure(**id).is_some()));
-                inputs.reconnecting.extend((contact == Contact::Awaited).then_some(cluster));
+                inputs.reconnecting.extend((contact == Contact::Awaited).then(|| node.pool(&key)));
                 if contact == Contact::Heard && !reports.copies.is_empty() {
                     max_lag_ms = reports.max_lag_ms.max(max_lag_ms);
                 }

@@ -94,6 +94,7 @@ impl ImpairmentMonitor {
         let has_problem = |node: &NodeSnapshot| {
             let is_failing = node.vitals.is_some_and(|vitals| vitals.is_failing());
             is_failing
+                || node.vitals.and_then(|vitals| vitals.calls()).is_some_and(|calls| calls.wants_trial)
                 || node.fitness() != Fitness::Sound
                 || node.stuck_regions > 0
                 || node.has_failing_requests
@@ -180,12 +181,18 @@ impl ImpairmentMonitor {
             impaired += usize::from(is_impaired);
             on_probation += usize::from(fitness == Fitness::Probation);
             stuck += node.stuck_regions;
-            if fitness == Fitness::Sound && node.vitals.is_some() && self.impaired.remove(&key) {
+            let calls = node.vitals.and_then(|vitals| vitals.calls());
+            let is_proven = node.vitals.is_some() && calls.is_none_or(|calls| calls.succeed());
+            if fitness == Fitness::Sound && is_proven && self.impaired.remove(&key) {
                 tracing::info!(%term, node = %key, "datanode {} has recovered, and can receive regions again", key.id);
                 leader.record_event(node_event(
                     EventKind::NodeRecovered,
                     &key,
-                    "its storage checks and port probes pass",
+                    if calls.is_some() {
+                        "its calls succeed"
+                    } else {
+                        "its storage checks and port probes pass"
+                    },
                 ));
             }
             // An outage has one event and one condition for all its datanodes.

@@ -1,5 +1,6 @@
 //! Periodic checks of the control loop that neither plan moves nor execute them.
 
+pub mod applications;
 pub mod capacity;
 pub mod dropped_regions;
 pub mod fencing;
@@ -29,6 +30,7 @@ pub struct Monitors {
     pub fleet_health: fleet_health::FleetMonitor,
     pub reachability: ports::ReachabilityProber,
     pub impairment: impairment::ImpairmentMonitor,
+    pub applications: applications::ApplicationMonitor,
     pub quarantine: quarantine::QuarantineMonitor,
     pub capacity: capacity::CapacityMonitor,
     pub followers: followers::FollowerMonitor,
@@ -50,6 +52,7 @@ impl Monitors {
             fleet_health: Default::default(),
             reachability: Default::default(),
             impairment: Default::default(),
+            applications: Default::default(),
             quarantine: Default::default(),
             capacity: Default::default(),
             followers: Default::default(),

@@ -258,7 +258,10 @@ impl StorageComparison<'_> {
             if self.storage.is_empty() { "(unnamed)" } else { self.storage },
             format_list(names.iter().take(10)),
         );
-        self.record_compared(vec![warning]).await?;
+        // The application of a sidecar finds its data by key, whatever the regions.
+        let has_sidecars =
+            self.leader.nodes().iter().any(|it| it.is_sidecar(it.key()) && *it.storage == *self.storage);
+        self.record_compared(Vec::from_iter((!has_sidecars).then_some(warning))).await?;
         reshape::release(self.leader, self.mailbox, routes, Epoch(0)).await.map_err(|error| error.to_string())
     }
 

@@ -12,7 +12,6 @@ use metasrv_core::health_verdict::Contact;
 use metasrv_core::id::{Epoch, NodeId, NodeKey, RegionId};
 use metasrv_core::placement::SchedulingState;
 use metasrv_core::procedure::ProcedureId;
-use metasrv_core::sharding::SchedulingPause;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::AutoSharding;
 
@@ -117,9 +116,8 @@ impl PreloadRun {
         if !self.is_still_automatic(cx) {
             return Err("automatic moves were switched off".to_owned());
         }
-        let pause = view::scheduling_pause(cx, from.cluster, now).filter(|it| *it != SchedulingPause::Drain);
         match leader.follower_state(*region, target) {
-            Some(FollowerState::Warm) if pause.is_none() => Ok(true),
+            Some(FollowerState::Warm) if !view::is_paused(cx, from, now) => Ok(true),
             Some(FollowerState::Failed) => Err(format!("{target:#} failed to load region {region}")),
             None if waited >= PLACEMENT_TIMEOUT => Err(format!("{target:#} cannot follow region {region}")),
             _ if waited >= LOAD_TIMEOUT => {

@@ -19,7 +19,6 @@ use metasrv_base::actor;
 use metasrv_base::format::format_list;
 use metasrv_core::id::{ClusterId, Epoch, RegionId};
 use metasrv_core::procedure::{self as rules, Kind, ProcedureId, Refusal};
-use metasrv_core::sharding::SchedulingPause;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{CancelProcedureResponse, ProcedureView};
 
@@ -201,12 +200,12 @@ impl ProcedureRunner {
     ) -> Result<ProcedureId, SubmitError> {
         if let Origin::Scheduler { cluster, planned } = &origin {
             let holds = |(region, epoch): &(RegionId, Epoch)| {
-                cx.leader.nodes().route_of(*region).is_some_and(|(_, current)| current == *epoch)
+                cx.leader.nodes().route_of(*region).is_some_and(|(node, current)| {
+                    (node.cluster, current) == (*cluster, *epoch) && !view::is_paused(cx, &node, now)
+                })
             };
             let has_lease = cx.leader.leadership().holds_lease(now);
-            // A scheduler decides for itself whether it waits for drains.
-            let pause = view::scheduling_pause(cx, *cluster, now).filter(|it| *it != SchedulingPause::Drain);
-            if !has_lease || pause.is_some() || !planned.iter().all(holds) {
+            if !has_lease || !planned.iter().all(holds) {
                 return Err(SubmitError::Outdated);
             }
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use metasrv_core::id::{ClusterId, Epoch, NodeId, RegionId};
 use metasrv_core::placement::Candidate;
+use metasrv_core::pool::PoolKey;
 use metasrv_core::procedure::{Kind, Limits, ProcedureId};
 use metasrv_core::sharding::{ROUND, SchedulingPause, WARM_UP_PERIOD};
 use metasrv_core::time::BootTime;
@@ -63,6 +64,8 @@ pub struct ClusterState {
     pub candidates: Vec<Candidate>,
     /// The reason why this cluster should get no proposals now. Only a drain does not make the runner skip them.
     pub pause: Option<SchedulingPause>,
+    /// The pools that should get no proposals now, while others of the cluster may.
+    pub paused_pools: BTreeMap<PoolKey, SchedulingPause>,
     /// The target of each region that is on its way to another datanode.
     pub transfers: BTreeMap<RegionId, NodeId>,
     /// Number of running migrations of each datanode that has any, as source or target.
@@ -95,8 +98,15 @@ impl ClusterView {
         let state = |id| {
             let (candidates, running) = (view::candidates(cx, id, now), cx.claims.running(id));
             let migrations = candidates.iter().filter_map(|it| Some((it.node, running?.load(it.node))));
+            let mut paused_pools = view::paused_pools(cx, id, now);
+            let storages: BTreeSet<&str> = paused_pools.keys().map(PoolKey::storage).collect();
+            let are_all_paused = candidates.iter().all(|it| storages.contains(&*it.storage));
+            let of_all_pools =
+                are_all_paused.then(|| std::mem::take(&mut paused_pools).into_values().next()).flatten();
+            let drain = cx.claims.has_drain(id).then_some(SchedulingPause::Drain);
             let mut state = ClusterState {
-                pause: view::scheduling_pause(cx, id, now),
+                pause: view::common_pause(cx, now).or(of_all_pools).or(drain),
+                paused_pools,
                 transfers: cx.claims.transfers(id).map(|transfer| (transfer.region, transfer.to)).collect(),
                 migrations: migrations.filter(|(_, count)| *count > 0).collect(),
                 running_migrations: running.map_or(0, |running| running.count(Kind::Migration)),

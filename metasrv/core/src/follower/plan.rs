@@ -79,6 +79,8 @@ pub struct Copies<'a> {
     pub listed: Vec<(NodeId, Option<FollowerState>)>,
     /// Whether a procedure or failover works on the region, so that its list must not change.
     pub is_claimed: bool,
+    /// Like [`Options::is_held`], for the brake of the region's pool.
+    pub is_held: bool,
     /// A datanode that the region is about to move to. It is added to the list, and no copy is removed.
     pub target: Option<NodeId>,
     /// Datanodes on which a copy of this region failed recently.
@@ -89,7 +91,17 @@ impl<'a> Copies<'a> {
     /// Creates an unclaimed region with an empty list.
     pub fn new(region: RegionId, leader: NodeId, needs: Needs<'a>, wanted: u32) -> Copies<'a> {
         let (listed, avoided) = (Vec::new(), Vec::new());
-        Copies { region, leader, needs, wanted, listed, is_claimed: false, target: None, avoided }
+        Copies {
+            region,
+            leader,
+            needs,
+            wanted,
+            listed,
+            is_claimed: false,
+            is_held: false,
+            target: None,
+            avoided,
+        }
     }
 }
 
@@ -258,8 +270,12 @@ impl<'a> Planner<'a> {
         followers
     }
 
+    fn is_held(&self, region: &Copies<'_>) -> bool {
+        self.options.is_held || region.is_held
+    }
+
     fn standing(&self, region: &Copies<'_>, host: Option<&Host>, state: Option<FollowerState>) -> Standing {
-        let unless_held = |standing| if self.options.is_held { Standing::Away } else { standing };
+        let unless_held = |standing| if self.is_held(region) { Standing::Away } else { standing };
         let Some(Host { candidate, presence, is_drained, .. }) = host else {
             return unless_held(Standing::Invalid);
         };
@@ -273,7 +289,7 @@ impl<'a> Planner<'a> {
             Presence::Expired => unless_held(Standing::Broken),
             Presence::Absent => Standing::Away,
             Presence::Present if state == Some(FollowerState::Failed) => unless_held(Standing::Broken),
-            Presence::Present if !is_allowed && !self.options.is_held => Standing::Retiring,
+            Presence::Present if !is_allowed && !self.is_held(region) => Standing::Retiring,
             Presence::Present => Standing::Staying,
         }
     }
@@ -327,7 +343,7 @@ impl<'a> Planner<'a> {
         };
         let is_steady = followers.len() == region.wanted as usize
             && followers.iter().all(|it| it.is_warm() && it.standing == Standing::Staying);
-        if is_steady && region.target.is_none() && !self.options.is_held && is_stored(&nodes(&followers)) {
+        if is_steady && region.target.is_none() && !self.is_held(region) && is_stored(&nodes(&followers)) {
             self.improve(region, &mut followers);
         }
         let present = followers.iter().filter(|it| it.standing != Standing::Away).count();
@@ -346,7 +362,7 @@ impl<'a> Planner<'a> {
     /// Removes the followers on datanodes that exceed their limit, as after a failover of regions without a copy there.
     fn evict(&mut self, region: &Copies<'_>, followers: &mut Vec<Follower>) {
         followers.retain(|follower| {
-            let is_kept = self.options.is_held
+            let is_kept = self.is_held(region)
                 || region.target == Some(follower.node)
                 || follower.host.is_none_or(|index| self.fits(index, 0));
             if !is_kept {

@@ -194,7 +194,8 @@ impl Guards {
         now: BootTime,
     ) -> Option<Decision> {
         let vitals = source.vitals?;
-        let fault = vitals.fault()?;
+        // The regions of a sidecar whose application fails leave by migration, which needs none of the guards.
+        let fault = vitals.fault().filter(|fault| !(fault.is_requests && vitals.calls().is_some()))?;
         let held = |hold| Some(Decision { hold: Some(hold), targets: BTreeSet::new() });
         if vitals.checks().is_none() {
             return held(Hold::NoChecks);

@@ -81,7 +81,7 @@ fn deaths_without_the_region_shorten_its_back_off_a_few_times() {
         crashes.record_death(Victim::new(node()), [Exposure::new(round, true, 0)], at(round * 20 + 5));
         levels.push(crashes.records()[&0].level);
     }
-    assert_eq!(levels, [1, 1, 1, 1, 1, 5, 6]);
+    assert_eq!(levels, [1, 1, 1, 1, 1, 2, 3]);
 }
 
 /// Kills processes that report these sizes, each `survived` after it has loaded the region. Returns the number of the
@@ -92,7 +92,7 @@ fn held_at(sizes: [u64; 6], survived: Duration) -> Option<usize> {
         now = now + Duration::from_millis(100);
         crashes.advance(&[(0, Some(Observation::new(node(), Some(now), true, true)))], now);
         now = now + survived;
-        let victim = Victim { node: node(), bytes, alive_at: now };
+        let victim = Victim { bytes, alive_at: now, ..Victim::new(node()) };
         crashes.record_death(victim, [Exposure::new(0, true, 0)], now).is_some()
     };
     sizes.map(is_held).iter().position(|is_held| *is_held).map(|index| index + 1)
@@ -132,6 +132,47 @@ fn a_sole_suspect_is_held_even_if_it_kills_late() {
     assert_eq!(levels_after_late_crashes([true; 4], 35), [0, 1, 2, 3]);
     assert_eq!(levels_after_late_crashes([true; 4], 70), [0; 4]);
     assert_eq!(levels_after_late_crashes([true, false, true, false], 35), [0; 4]);
+}
+
+/// Runs one datanode that restarts at once. For `outage` seconds, each of the first `failing` regions kills it. Returns
+/// the seconds from then until no region waits.
+fn healing_time(regions: u64, failing: u64, outage: u64) -> u64 {
+    let mut crashes = Crashes::default();
+    let is_healed = |second: &u64| {
+        let now = BootTime::from_millis(1 + second * 1_000);
+        let is_fatal = *second < outage && (0..failing).any(|key| !crashes.is_waiting(&key));
+        if is_fatal {
+            // The other regions work on another datanode.
+            let victim = Victim { working_regions: (regions - failing) as usize, ..Victim::new(node()) };
+            crashes.record_death(victim, (0..failing).map(|key| Exposure::new(key, false, 0)), now);
+        }
+        let observe = |it: &CrashRecord| {
+            Observation::new(node(), (!is_fatal && !it.is_waiting()).then_some(now), true, true)
+        };
+        let observations: Vec<_> =
+            crashes.records().iter().map(|(key, it)| (*key, Some(observe(it)))).collect();
+        crashes.advance(&observations, now);
+        *second >= outage && !crashes.records().values().any(CrashRecord::is_waiting)
+    };
+    (0..).find(is_healed).unwrap() - outage
+}
+
+#[test]
+fn all_regions_return_soon_after_a_common_cause() {
+    for (regions, failing) in [(1, 1), (2, 2), (8, 8), (8, 4), (64, 64), (500, 500)] {
+        for outage in [2, 3, 5, 10, 45, 60, 200] {
+            let seconds = healing_time(regions, failing, outage);
+            assert!(seconds <= 21, "{failing} of {regions} regions for {outage} s: {seconds} s");
+        }
+    }
+}
+
+#[test]
+fn deaths_in_another_pool_excuse_nothing() {
+    let (mut crashes, at) = (Crashes::default(), |seconds: u64| BootTime::from_millis(seconds * 1_000));
+    crashes.inherit(0, Victim::new(node()), (4, 3), at(1));
+    crashes.record_death(Victim { pool: 1, ..Victim::new(node()) }, [Exposure::new(1, true, 0)], at(10));
+    assert_eq!(crashes.records()[&0].level, 3);
 }
 
 #[test]

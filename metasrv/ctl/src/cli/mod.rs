@@ -63,7 +63,13 @@ pub enum Command {
     /// Show the cluster's health, and how to fix it if it is unhealthy
     ///
     /// Exits with 10 if the cluster is unhealthy.
-    Status(WatchArg),
+    Status {
+        /// Judge only this keyspace, and ignore the faults of other applications
+        #[arg(long, value_name = "NAME")]
+        keyspace: Option<String>,
+        #[command(flatten)]
+        watch: WatchArg,
+    },
     /// Show the hottest key and the busiest regions and datanodes
     ///
     /// Also shows the latency of etcd. On a terminal, the screen refreshes until Ctrl-C.
@@ -216,6 +222,9 @@ pub enum Command {
         /// The condition to wait for
         #[arg(long = "for", value_enum, value_name = "CONDITION")]
         condition: WaitCondition,
+        /// With --for healthy: judge only this keyspace, and ignore the faults of other applications
+        #[arg(long, value_name = "NAME")]
+        keyspace: Option<String>,
     },
     /// Write the certificates and settings of a new cluster
     ///

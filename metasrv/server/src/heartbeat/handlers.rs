@@ -86,8 +86,8 @@ pub struct HeartbeatAccumulator {
     pub mailbox_message: Option<Box<MailboxMessage>>,
     /// Whether the response requests the node's full list of regions.
     pub list_regions: bool,
-    /// Whether the response requests current storage checks.
-    pub storage_checks_wanted: bool,
+    /// The requests that follow from the node's write health.
+    pub health: metasrv_leader::HealthReply,
     /// Whether the node came back with another storage.
     pub storage_changed: bool,
     /// The reason why the node's process is not ready, if it has asked.
@@ -105,7 +105,8 @@ impl HeartbeatAccumulator {
             heartbeat_config: None,
             sequence,
             list_regions: self.list_regions,
-            storage_checks_wanted: self.storage_checks_wanted,
+            storage_checks_wanted: self.health.checks_wanted,
+            readiness_withdrawn: self.health.is_readiness_withdrawn,
             storage_changed: self.storage_changed,
             not_ready: self.not_ready,
             list_followers: self.followers.needs_list,

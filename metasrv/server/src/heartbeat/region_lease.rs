@@ -55,14 +55,11 @@ impl HeartbeatHandler for RegionLeaseHandler {
         };
         // An instruction reply or a bare handshake has no region list to compare with the routes.
         let has_report = request.mailbox_message.is_none() && request.peer.is_some();
-        accumulator.storage_checks_wanted = has_report
-            && leader.record_write_health(
-                &context.node,
-                process,
-                request.write_health.as_deref(),
-                context.now,
-            );
-        if request.awaits_readiness {
+        if has_report {
+            let report = request.write_health.as_deref();
+            accumulator.health = leader.record_write_health(&context.node, process, report, context.now);
+        }
+        if request.awaits_readiness || accumulator.health.is_readiness_withdrawn {
             accumulator.not_ready = leader.readiness_obstacle(&context.node, process);
         }
         if !has_report {

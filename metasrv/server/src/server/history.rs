@@ -217,6 +217,8 @@ fn to_wire_event(id: u64, term: u64, at_ms: u64, event: StoredEvent) -> Event {
         actor,
         actor_verified,
         via,
+        node_name,
+        from_node_name,
     } = event;
     Event {
         id,
@@ -234,6 +236,8 @@ fn to_wire_event(id: u64, term: u64, at_ms: u64, event: StoredEvent) -> Event {
         actor,
         actor_verified,
         via,
+        node_name,
+        from_node_name,
     }
 }
 

@@ -9,7 +9,9 @@ use metasrv_base::authorization::peer;
 use metasrv_base::format::unknown_name;
 use metasrv_control::ActiveLeader;
 use metasrv_core::id::ClusterId;
-use metasrv_core::keyspace::{BOUND_BYTES, InvalidKeyspace, MAX_INITIAL_REGIONS, check_bounds, check_name};
+use metasrv_core::keyspace::{
+    BOUND_BYTES, InvalidKeyspace, MAX_INITIAL_REGIONS, MAX_SIDECAR_REGIONS, check_bounds, check_name,
+};
 use metasrv_leader::{KeyspaceError, NewKeyspace};
 use metasrv_proto::admin::keyspaces_server::Keyspaces;
 use metasrv_proto::admin::{
@@ -57,16 +59,38 @@ impl KeyspacesService {
     }
 
     async fn handle_create(&self, request: CreateKeyspaceRequest) -> Result<CreateKeyspaceResponse, Status> {
-        let new = validate_create(request)?;
+        let (by_sidecar, new) = (request.by_sidecar, validate_create(request)?);
         grpc_status::check_followers(&self.shared, new.settings.as_ref().map_or(0, |it| it.followers))?;
         let leader = grpc_status::require_leader(&self.shared)?;
         grpc_status::require_support(&self.shared, |member| member.knows_ranges, "cannot read keyspaces")?;
+        if by_sidecar {
+            self.check_creation_by_sidecar(&leader, &new)?;
+        }
         // Spawn a task, so that the creation runs to its last transaction even if the caller disconnects.
         let creating = create_and_announce(Arc::clone(&self.shared), leader, new);
         let created = tokio::spawn(actor::inherit(creating).in_current_span()).await;
         created.map_err(|error| {
             Status::internal(format!("internal error while creating the keyspace: {error}"))
         })?
+    }
+
+    /// Refuses a sidecar's keyspace if it would go to other datanodes, or get in the way of a recovery.
+    fn check_creation_by_sidecar(&self, leader: &ActiveLeader, new: &NewKeyspace) -> Result<(), Status> {
+        let now = leader.clock().now();
+        let is_connected = leader.nodes().iter().any(|node| {
+            node.key().cluster == new.cluster
+                && node.is_sidecar(node.key())
+                && *node.storage == new.name
+                && leader.nodes().is_alive(&node, now)
+        });
+        let recovery = leader.recovery().pending.as_ref().map(|_| "a recovery is running".to_owned());
+        let absence = (!is_connected).then(|| format!("no sidecar of keyspace {} is connected", new.name));
+        self.shared
+            .installations
+            .dispute()
+            .or(recovery)
+            .or(absence)
+            .map_or(Ok(()), |why| Err(Status::failed_precondition(why)))
     }
 
     async fn handle_drop(&self, request: DropKeyspaceRequest) -> Result<DropKeyspaceResponse, Status> {
@@ -191,7 +215,8 @@ async fn colocate_regions(leader: &ActiveLeader, wanted: &MergeRequest) -> Resul
 }
 
 fn validate_create(request: CreateKeyspaceRequest) -> Result<NewKeyspace, Status> {
-    let CreateKeyspaceRequest { name, hashed, regions, bounds, cluster_id, reason, settings } = request;
+    let CreateKeyspaceRequest { name, hashed, regions, bounds, cluster_id, reason, settings, by_sidecar: _ } =
+        request;
     check_name(&name).map_err(|unfit| invalid(&unfit))?;
     check_bounds(&bounds).map_err(|unfit| invalid(&unfit))?;
     grpc_status::check_reason(&reason)?;
@@ -282,8 +307,17 @@ impl Keyspaces for KeyspacesService {
         &self,
         request: Request<CreateKeyspaceRequest>,
     ) -> Result<Response<CreateKeyspaceResponse>, Status> {
-        self.shared.admission.require_admin(&peer(&request))?;
-        let result = self.handle_create(request.into_inner()).await;
+        let (caller, mut request) = (peer(&request), request.into_inner());
+        if self.shared.admission.require_admin_or_sidecar(&caller, request.cluster_id, &request.name)? {
+            let regions = if request.hashed { request.regions as usize } else { request.bounds.len() + 1 };
+            if !(1..=MAX_SIDECAR_REGIONS).contains(&regions) {
+                return Err(Status::invalid_argument(format!(
+                    "regions: a sidecar's certificate permits 1 to {MAX_SIDECAR_REGIONS}"
+                )));
+            }
+            request.by_sidecar = true;
+        }
+        let result = self.handle_create(request).await;
         grpc_status::count_and_respond(&self.shared, "create_keyspace", result)
     }
 

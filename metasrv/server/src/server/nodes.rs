@@ -223,6 +223,7 @@ pub fn describe_region(
         cluster_id: key.cluster.0,
         node_id: key.id.0,
         node_addr: node.addr.clone(),
+        node_name: node.sidecar_name().unwrap_or_default(),
         epoch: region.epoch.0,
         writable,
         state: state.to_owned(),

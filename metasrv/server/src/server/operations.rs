@@ -17,16 +17,17 @@ use metasrv_proto::admin::operations_server::Operations;
 use metasrv_proto::admin::set_failover_request::Order;
 use metasrv_proto::admin::{
     AcceptLossRequest, AcceptLossResponse, AnnounceRestartRequest, AnnounceRestartResponse,
-    CancelProcedureRequest, CancelProcedureResponse, CheckStoreRequest, CheckStoreResponse,
-    ConfirmRestoreRequest, ConfirmRestoreResponse, CordonNodeRequest, CordonNodeResponse,
-    DecommissionNodeRequest, DecommissionNodeResponse, DrainNodeRequest, DrainNodeResponse,
-    DropRegionRequest, DropRegionResponse, ExplainRegionRequest, ExplainRegionResponse, FencingRequest,
-    FencingResponse, GetBalanceRequest, GetBalanceResponse, GetFailoverRequest, GetFailoverResponse,
-    InspectStoreRequest, InspectStoreResponse, ListEventsRequest, ListEventsResponse, ListProceduresRequest,
-    ListProceduresResponse, MigrateRegionRequest, MigrateRegionResponse, RebalanceRequest, RebalanceResponse,
-    RecordBackupRequest, RecordBackupResponse, RecoverRequest, RecoverResponse, RetryRegionsRequest,
-    RetryRegionsResponse, SetBalanceRequest, SetFailoverRequest, SetFollowersRequest, SetFollowersResponse,
-    SetMaintenanceRequest, StatsRecord, UnpinRegionsRequest, UnpinRegionsResponse,
+    AssessKeyspaceRequest, AssessKeyspaceResponse, CancelProcedureRequest, CancelProcedureResponse,
+    CheckStoreRequest, CheckStoreResponse, ConfirmRestoreRequest, ConfirmRestoreResponse, CordonNodeRequest,
+    CordonNodeResponse, DecommissionNodeRequest, DecommissionNodeResponse, DrainNodeRequest,
+    DrainNodeResponse, DropRegionRequest, DropRegionResponse, ExplainRegionRequest, ExplainRegionResponse,
+    FencingRequest, FencingResponse, GetBalanceRequest, GetBalanceResponse, GetFailoverRequest,
+    GetFailoverResponse, InspectStoreRequest, InspectStoreResponse, ListEventsRequest, ListEventsResponse,
+    ListProceduresRequest, ListProceduresResponse, MigrateRegionRequest, MigrateRegionResponse,
+    RebalanceRequest, RebalanceResponse, RecordBackupRequest, RecordBackupResponse, RecoverRequest,
+    RecoverResponse, RetryRegionsRequest, RetryRegionsResponse, SetBalanceRequest, SetFailoverRequest,
+    SetFollowersRequest, SetFollowersResponse, SetMaintenanceRequest, StatsRecord, UnpinRegionsRequest,
+    UnpinRegionsResponse,
 };
 use metasrv_store::etcd::connection::Members;
 use metasrv_store::schema::keys::Keys;
@@ -218,6 +219,17 @@ impl Operations for OperationsService {
         request: Request<AnnounceRestartRequest>,
     ) -> Result<Response<AnnounceRestartResponse>, Status> {
         self.handle_command("announce_restart", request, check_announce_restart).await
+    }
+
+    async fn assess_keyspace(
+        &self,
+        request: Request<AssessKeyspaceRequest>,
+    ) -> Result<Response<AssessKeyspaceResponse>, Status> {
+        let check = |it: &AssessKeyspaceRequest| {
+            metasrv_core::keyspace::check_name(&it.keyspace)
+                .map_err(|why| Status::invalid_argument(why.to_string()))
+        };
+        self.handle_command("assess_keyspace", request, check).await
     }
 
     async fn get_failover(

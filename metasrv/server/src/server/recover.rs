@@ -3,15 +3,20 @@
 //! If the store has regions, or the datanodes are connected, the leader lists the storages through its streams. After the
 //! store was erased, the datanodes belong to an installation that nobody leads. The replica then collects the listings
 //! from their offers, and returns the store to that installation together with the plan.
+//!
+//! Sidecars may have created their keyspaces in the erased store meanwhile. Those are dropped, which deletes no data, and
+//! the sidecars create them again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use metasrv_base::conditions::Kind;
 use metasrv_base::format::{format_count, format_list};
 use metasrv_base::limits;
 use metasrv_control::ActiveLeader;
 use metasrv_control::recover::{self, Metadata, StorageContent};
+use metasrv_core::id::{ClusterId, NodeId, NodeKey};
 use metasrv_proto::admin::{
     OfferStorageRequest, OfferStorageResponse, RecoverRequest, RecoverResponse, RecoveryRecord,
 };
@@ -60,6 +65,7 @@ struct Offer {
     content: StorageContent,
     installation: u64,
     term: u64,
+    is_sidecar: bool,
     /// `None` while pages are missing.
     outcome: Option<Result<(), String>>,
     progressed_at: Instant,
@@ -96,7 +102,12 @@ impl Recoverer {
             leader: grpc_status::current_other_leader(&self.shared).map(|it| it.addr).unwrap_or_default(),
             installation: leader.as_ref().map_or(0, |leader| leader.installation()),
             is_recoverable: self.is_empty(leader.as_deref()),
+            replaces: self.shared.installations.replaced_id(),
         };
+        if request.is_sidecar && request.installation == response.replaces {
+            let node = NodeKey::datanode(ClusterId(request.cluster_id), NodeId(request.node_id));
+            self.shared.metrics.found.clear(Kind::OtherInstallation, &node.to_string());
+        }
         let mut offers = self.offers.lock();
         let is_foreign = request.installation != 0 && request.installation != response.installation;
         let Some(offers) = offers.as_mut().filter(|_| is_foreign && !storage.id.is_empty()) else {
@@ -113,7 +124,8 @@ impl Recoverer {
             },
             installation: request.installation,
             term: 0,
-            outcome: None,
+            is_sidecar: request.is_sidecar,
+            outcome: request.is_sidecar.then_some(Ok(())),
             progressed_at: Instant::now(),
         });
         offer.term = offer.term.max(request.term);
@@ -132,10 +144,12 @@ impl Recoverer {
         Ok(response)
     }
 
-    /// Returns whether the store is known to have no regions.
+    /// Returns whether the store is known to have no regions, other than those of sidecars.
     fn is_empty(&self, leader: Option<&ActiveLeader>) -> bool {
         match leader {
-            Some(_) => self.shared.metrics.regions.get() == 0,
+            Some(leader) => {
+                leader.nodes().iter().all(|node| node.regions.is_empty() || node.is_sidecar(node.key()))
+            }
             None => self.shared.installations.is_missing(),
         }
     }
@@ -158,7 +172,10 @@ impl Recoverer {
         }
         grpc_status::require_support(&self.shared, |member| member.knows_ranges, "cannot read keyspaces")?;
         let _turn = self.turn.lock().await;
-        let is_alone = self.shared.group.pushers().is_empty();
+        let has_only_sidecars =
+            |leader: &Arc<ActiveLeader>| leader.nodes().iter().all(|node| node.is_sidecar(node.key()));
+        let is_alone =
+            self.shared.group.pushers().is_empty() || leader.as_ref().is_some_and(has_only_sidecars);
         if self.is_empty(leader.as_deref()) {
             let offers = self.collect_offers(leader.is_none() || is_alone).await?;
             if !offers.is_empty() || leader.is_none() {
@@ -204,7 +221,7 @@ impl Recoverer {
             sleep(POLL_INTERVAL).await;
             let mut guard = self.offers.lock();
             let offers = guard.get_or_insert_default();
-            if !offers.is_empty() {
+            if offers.values().any(|offer| !offer.is_sidecar) {
                 until = until.min(Instant::now() + OFFER_WINDOW);
             }
             for offer in offers.values() {
@@ -241,12 +258,28 @@ impl Recoverer {
             let region = content.listing.keys().next_back().map_or(0, |last| last.0);
             seen = seen.merge(HighWaterMarks { term: terms.max().unwrap_or(0), epoch: 0, region });
         }
+        let (sidecars, offers): (Vec<Offer>, Vec<Offer>) =
+            offers.into_iter().partition(|offer| offer.is_sidecar);
         let contents: Vec<StorageContent> = offers.into_iter().map(|offer| offer.content).collect();
-        let plan = recover::plan(&contents, &Metadata::default(), request)
+        let mut plan = recover::plan(&contents, &Metadata::default(), request)
             .map_err(grpc_status::from_control_error)?;
+        let keyspaces = leader.map(|leader| leader.ready_keyspaces()).unwrap_or_default();
+        // Another keyspace may have been created while the offers were collected, and must not be dropped.
+        if leader.is_some() && !self.is_empty(leader) {
+            return Err(Status::failed_precondition(RejoinError::NotEmpty.to_string()));
+        }
+        let interim = || keyspaces.values().map(|keyspace| &keyspace.name);
+        let of_sidecars: BTreeSet<&String> =
+            sidecars.iter().map(|offer| &offer.content.id).chain(interim()).collect();
+        plan.response.warnings.extend(of_sidecars.into_iter().map(|name| recover::sidecar_warning(name)));
         let is_blocked = plan.response.keyspaces.iter().any(|keyspace| keyspace.action == "blocked");
         // Without any route, the leader would only close the regions that datanodes in fencing mode still serve.
         if !request.dry_run && (plan.has_work() || !is_blocked) {
+            for (leader, name) in leader.into_iter().cycle().zip(interim()) {
+                let dropped =
+                    leader.drop_keyspace(name, "the store returns to an earlier installation").await;
+                dropped.map_err(|error| Status::unavailable(error.to_string()))?;
+            }
             let term = rejoin(self.store.as_ref(), &self.keys, installation, seen, plan.rebuild).await;
             let term = term.map_err(|error| match error {
                 RejoinError::Store(_) | RejoinError::Changed => Status::unavailable(error.to_string()),

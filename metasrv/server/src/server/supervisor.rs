@@ -175,8 +175,11 @@ impl Supervisor for SupervisorService {
     ) -> Result<Response<OfferStorageResponse>, Status> {
         let node =
             NodeKey::datanode(ClusterId(request.get_ref().cluster_id), NodeId(request.get_ref().node_id));
-        self.shared.admission.require_node(&peer(&request), &node)?;
-        self.recoverer.offer(request.into_inner()).map(Response::new)
+        let (caller, mut request) = (peer(&request), request.into_inner());
+        if let Some(keyspace) = self.shared.admission.require_node_or_sidecar(&caller, &node)? {
+            (request.is_sidecar, request.storage.get_or_insert_default().id) = (true, keyspace.to_owned());
+        }
+        self.recoverer.offer(request).map(Response::new)
     }
 
     async fn leave(&self, request: Request<LeaveRequest>) -> Result<Response<LeaveResponse>, Status> {

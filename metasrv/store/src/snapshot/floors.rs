@@ -29,7 +29,7 @@ use crate::schema::keys::Keys;
 
 /// Margins by which a restore raises the term counter, the epochs and the region id counter. The module
 /// documentation explains the values.
-const TERM_MARGIN: u64 = 10_000;
+const TERM_MARGIN: u64 = metasrv_core::recovery::RESTORE_TERM_MARGIN;
 const EPOCH_MARGIN: u64 = 1_000_000;
 const REGION_ID_MARGIN: u64 = 1_000_000;
 

@@ -65,8 +65,16 @@ pub async fn rejoin(
         event::reason_suffix(&rebuild.reason)
     );
     let events = vec![event::new_event(EventKind::RecoveryStarted, &why)];
-    let record =
-        InstallationRecord { installation, created_at_ms: at_ms, asked_for: true, balances_by_default: true };
+    let interim = there.records.iter().find(|it| it.key == keys.installation());
+    let replaces =
+        interim.and_then(|it| record::decode::<InstallationRecord>(it).ok()).map_or(0, |it| it.installation);
+    let record = InstallationRecord {
+        installation,
+        replaces,
+        created_at_ms: at_ms,
+        asked_for: true,
+        balances_by_default: true,
+    };
     let recovery = RecoveryRecord {
         floor_region_id: floors.region_id,
         rebuild: Some(rebuild),

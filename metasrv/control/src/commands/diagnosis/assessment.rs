@@ -46,22 +46,34 @@ pub fn assess(state: &mut ControlState, now: BootTime) -> Assessment {
         faults.extend(missing.map(|region| (restarts, key, region)));
         steps = steps.saturating_add(examined).saturating_add(1);
     }
+    let assessment = describe(cx, &census, faults, Scope::Datanode, now);
+    let ttl = CACHE_TTL_PER_ITEM.saturating_mul(u32::try_from(steps).unwrap_or(u32::MAX)).min(MAX_CACHE_TTL);
+    *cached = CachedAssessment { value: assessment.clone(), expires_at: now + ttl, settings_version };
+    assessment
+}
+
+/// Builds an assessment. Each of `faults` is a region without a writer, with its datanode and whether that has announced
+/// a restart.
+pub(super) fn describe(
+    cx: &Context,
+    census: &WriterCounts,
+    mut faults: Vec<(bool, NodeKey, RegionId)>,
+    scope: Scope,
+    now: BootTime,
+) -> Assessment {
     // Unplanned faults sort before announced restarts.
     faults.sort_unstable();
     let named = faults.iter().map(|(_, node, region)| (*node, *region));
-    let assessment = Assessment {
+    Assessment {
         verdict: census.verdict.name().to_owned(),
         since_ms: 0,
-        summary: summary(cx, &census, now),
+        summary: summary(cx, census, now),
         regions_confirmed: census.confirmed,
         regions_unconfirmed: census.unconfirmed,
         regions_in_doubt: census.in_doubt,
         regions_without_writer: census.without_writer,
-        causes: causes::for_regions(cx, named, Scope::Datanode, now),
-    };
-    let ttl = CACHE_TTL_PER_ITEM.saturating_mul(u32::try_from(steps).unwrap_or(u32::MAX)).min(MAX_CACHE_TTL);
-    *cached = CachedAssessment { value: assessment.clone(), expires_at: now + ttl, settings_version };
-    assessment
+        causes: causes::for_regions(cx, named, scope, now),
+    }
 }
 
 fn summary(cx: &Context, census: &WriterCounts, now: BootTime) -> String {

@@ -1,13 +1,16 @@
 //! Explains why regions have no writer: first the faults of their datanodes, then the obstacles to moving
 //! them. `docs/runbook.md` lists the codes and their cures.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use metasrv_base::conditions::Kind;
 use metasrv_base::format::{format_count, format_duration};
 use metasrv_core::detector::Health;
-use metasrv_core::health_verdict::{CauseCode, Contact};
+use metasrv_core::failover_brake::BrakeDecision;
+use metasrv_core::health_verdict::Contact;
 use metasrv_core::id::{NodeKey, RegionId};
+use metasrv_core::pool::PoolKey;
 use metasrv_core::time::BootTime;
 use metasrv_leader::Node;
 use metasrv_proto::admin::Cause;
@@ -44,8 +47,8 @@ pub fn for_regions(
         cx,
         scope,
         now,
-        holds: failover_holds(cx, false, now),
-        holds_exited: !failover_holds(cx, true, now).is_empty(),
+        held_pools: BTreeSet::new(),
+        holds_exited: !failover_holds(cx, None, true, now).is_empty(),
         is_held: false,
         faults: Vec::new(),
         targets: TargetSearch::default(),
@@ -57,8 +60,9 @@ pub fn for_regions(
             diagnosis.examine(&key, &node, region);
         }
     }
-    let Diagnosis { mut faults, holds, is_held, targets, quarantined, .. } = diagnosis;
+    let Diagnosis { mut faults, held_pools, is_held, targets, quarantined, .. } = diagnosis;
     faults.sort_by_key(|fault| matches!(fault.kind, FaultKind::EvacuationHeld { .. }));
+    let holds = failover_holds(cx, cx.worst_pool(|pool| held_pools.contains(pool)), false, now);
     let holds = holds.into_iter().filter(|_| is_held);
     let faults = quarantined.into_cause(now).into_iter().chain(faults.into_iter().map(Fault::into_cause));
     faults.chain(holds).chain(targets.into_causes()).collect()
@@ -69,11 +73,11 @@ struct Diagnosis<'a> {
     cx: &'a Context,
     scope: Scope,
     now: BootTime,
-    /// The causes that hold the failover of a silent datanode.
-    holds: Vec<Cause>,
-    /// Whether they also hold failovers that do not rely on silence.
+    /// The pools of the silent datanodes whose failovers are held.
+    held_pools: BTreeSet<PoolKey>,
+    /// Whether even the failovers that do not rely on silence are held.
     holds_exited: bool,
-    /// Whether `holds` keep one of the examined regions from moving.
+    /// Whether a hold keeps one of the examined regions from moving.
     is_held: bool,
     faults: Vec<Fault>,
     targets: TargetSearch,
@@ -120,17 +124,17 @@ impl Diagnosis<'_> {
         }
     }
 
-    /// Returns whether failovers are held for a datanode. `has_ended` means that the failover would not rely on
-    /// the datanode's silence.
-    fn holds_apply(&self, has_ended: bool) -> bool {
-        if has_ended { self.holds_exited } else { !self.holds.is_empty() }
+    /// Returns whether the failover of an absent datanode is held.
+    fn holds_apply(&self, key: &NodeKey, node: &Node) -> bool {
+        let decision = self.cx.brake_decision_for_operator(Some(&node.pool(key)), self.now);
+        self.holds_exited || !(node.is_dead() || matches!(decision, BrakeDecision::Proceed { .. }))
     }
 
     fn restart(&mut self, key: &NodeKey, node: &Node, region: RegionId) -> Option<Fault> {
         let left = self.cx.settings.restarts_until(key, self.now)?.since(self.now);
         let setting = self.cx.settings.node_record(key)?;
         let can_move =
-            !self.holds_apply(node.is_dead()) && self.targets.peek(self.cx, key, node, region).is_some();
+            !self.holds_apply(key, node) && self.targets.peek(self.cx, key, node, region).is_some();
         let by = format_actor(&setting.actor, &setting.reason);
         Some(Fault {
             regions: node.regions.len(),
@@ -161,8 +165,9 @@ impl Diagnosis<'_> {
         let (kind, left) = if !is_lost && node.holder.newest() != node.holder.current() {
             (FaultKind::Restarted, Some(leased_for))
         } else {
-            let is_held = self.holds_apply(node.is_dead());
+            let is_held = self.holds_apply(key, node);
             self.is_held |= is_held;
+            self.held_pools.extend(is_held.then(|| node.pool(key)));
             let can_store = leader.metrics().store_out_of_space.get() == 0
                 && !leader.metrics().found.has(Kind::FailoverRejected, "", now);
             let regions = self.in_scope(region, node.regions.keys().copied());
@@ -178,7 +183,7 @@ impl Diagnosis<'_> {
 
     /// Finds the obstacles that keep the regions on a datanode that cannot write.
     fn examine_evacuation(&mut self, key: &NodeKey, node: &Node, region: RegionId, kind: &FaultKind) {
-        let is_in_maintenance = self.holds.iter().any(|hold| hold.code == CauseCode::Maintenance.name());
+        let is_in_maintenance = self.cx.settings.maintenance();
         if let FaultKind::StorageDown { can_override, .. } = kind {
             // The override also ends a pause, but not maintenance mode.
             self.is_held |= *can_override && is_in_maintenance;

@@ -177,7 +177,7 @@ fn describe_failover(
         return None;
     }
     if cx.settings.maintenance() {
-        return Some(format!("the region waits: {}", failover_holds(cx, false, now).first()?.text));
+        return Some(format!("the region waits: {}", failover_holds(cx, None, false, now).first()?.text));
     }
     let successors = cx.leader.successors(node.cluster, [region]);
     let entry = cx.leader.nodes().get(node)?;
@@ -190,7 +190,7 @@ fn describe_failover(
         certificate: entry.exit_proof.as_deref().copied(),
         regions: &held,
     }];
-    let verdict = cx.brake_decision(now);
+    let verdict = cx.brake_decision(Some(&entry.pool(node)), now);
     let restarting = cx.settings.restarting_nodes(node.cluster, now);
     let situation = Situation {
         gone: &gone,
@@ -210,7 +210,7 @@ fn describe_failover(
         (None, stay) => match &stay?.why {
             // The plan does not know which operator paused failovers, so use the text of the cause.
             BlockReason::Paused { why: PauseReason::Operator { .. } } => {
-                format!("the region waits: {}", failover_holds(cx, false, now).first()?.text)
+                format!("the region waits: {}", failover_holds(cx, None, false, now).first()?.text)
             }
             why => format!("the region waits: {}", why.describe(now)),
         },

@@ -4,17 +4,18 @@ use metasrv_base::clock::{wall_clock_after, wall_clock_before};
 use metasrv_base::format::format_duration;
 use metasrv_core::failover_brake::{BrakeDecision, PauseReason};
 use metasrv_core::health_verdict::CauseCode;
+use metasrv_core::pool::PoolKey;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::Cause;
 
 use super::wording::{OVERRIDE_COMMAND, cause, format_actor};
 use crate::context::Context;
 
-/// Returns every cause that holds failovers, including a brake that would take over from a pause. `has_ended`
+/// Returns every cause that holds a pool's failovers, including a brake that would take over from a pause. `has_ended`
 /// means that the datanode's process is known to have exited, so a hold that only distrusts silence does not apply.
-pub fn failover_holds(cx: &Context, has_ended: bool, now: BootTime) -> Vec<Cause> {
+pub fn failover_holds(cx: &Context, pool: Option<&PoolKey>, has_ended: bool, now: BootTime) -> Vec<Cause> {
     let setting = cx.settings.failover_record(now);
-    let pause_ends = match cx.brake_decision_for_operator(now) {
+    let pause_ends = match cx.brake_decision_for_operator(pool, now) {
         BrakeDecision::Paused { why: PauseReason::Operator { until, .. } } => Some(until),
         _ => None,
     };
@@ -42,24 +43,19 @@ pub fn failover_holds(cx: &Context, has_ended: bool, now: BootTime) -> Vec<Cause
             Cause { until_ms: wall_clock_after(left), ..cause(CauseCode::FailoverPaused, text, advice) };
         holds.push(by_operator("metactl failover resume", paused));
     }
-    let decision =
-        if pause_ends.is_some() { brake_alone(cx, now) } else { cx.brake_decision_for_operator(now) };
+    let decision = if pause_ends.is_some() {
+        cx.brake_alone(pool, now)
+    } else {
+        cx.brake_decision_for_operator(pool, now)
+    };
     match decision {
         BrakeDecision::Paused { why } => holds.push(brake_cause(&why, now)),
         // The hold after a stall lasts a few seconds, so it is not worth reporting beside an operator's.
-        BrakeDecision::ReapedOnly { why, .. } if !has_ended && holds.is_empty() => {
-            holds.push(brake_cause(&why, now))
-        }
+        BrakeDecision::ReapedOnly { why: PauseReason::Stalled { .. }, .. } if !holds.is_empty() => {}
+        BrakeDecision::ReapedOnly { why, .. } if !has_ended => holds.push(brake_cause(&why, now)),
         BrakeDecision::ReapedOnly { .. } | BrakeDecision::Proceed { .. } => {}
     }
     holds
-}
-
-/// Returns the brake's decision without an operator's pause or override.
-pub fn brake_alone(cx: &Context, now: BootTime) -> BrakeDecision {
-    let mut brake = cx.brake.clone();
-    brake.resume(BootTime::ZERO);
-    brake.verdict(0, now)
 }
 
 fn brake_cause(why: &PauseReason, now: BootTime) -> Cause {
@@ -80,7 +76,7 @@ fn brake_cause(why: &PauseReason, now: BootTime) -> Cause {
             since_ms: wall_clock_before(now.since(*since)),
             ..held(
                 CauseCode::TooManySilent,
-                "Check the network to the silent datanodes. If they are really down, override the brake.",
+                "Check the network to the silent datanodes. If they are really down, replace them, or override the brake.",
             )
         },
     }

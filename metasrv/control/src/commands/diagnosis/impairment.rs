@@ -4,7 +4,7 @@ use metasrv_base::format::{format_count, format_duration};
 use metasrv_core::id::{NodeKey, RegionId};
 use metasrv_core::impairment::{Decision, Hold};
 use metasrv_core::time::BootTime;
-use metasrv_leader::Node;
+use metasrv_leader::{Node, Standing};
 
 use super::faults::{Fault, FaultKind};
 use super::targets::TargetSearch;
@@ -56,7 +56,11 @@ pub fn fault(
     };
     let moves = !is_held && may_leave(cx, key) && !cx.impairment.stranded.contains(key);
     let lasted = format_duration(now.since(fault.since));
-    Some(if fault.is_requests {
+    Some(if vitals.calls().is_some_and(|calls| calls.keep_failing()) {
+        let what = format!("has failed all calls of its application for {lasted}: {}", health.check_error);
+        let moves = !is_held && health.standing == Some(Standing::FailsAlone);
+        of_node(FaultKind::RequestsFail { moves }, what, fault.since)
+    } else if fault.is_requests {
         failing_requests(moves)
     } else if fault.is_port && !health.certificate_error.is_empty() {
         let what = format!("has presented an invalid certificate for {lasted}: {}", health.certificate_error);

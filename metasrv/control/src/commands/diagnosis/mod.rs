@@ -6,6 +6,7 @@ pub mod explain;
 mod faults;
 pub mod holds;
 mod impairment;
+pub mod keyspace_health;
 mod quarantine;
 mod targets;
 mod wording;

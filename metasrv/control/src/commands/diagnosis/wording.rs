@@ -17,7 +17,8 @@ pub fn cause(code: CauseCode, text: String, advice: impl Into<String>) -> Cause 
 /// Names a datanode with its host and address, as in `datanode 3 (host-a, 127.0.0.1:4001)`.
 pub fn describe_node(key: &NodeKey, node: &Node) -> String {
     let host = [&*node.host, &*node.hostname].into_iter().find(|host| !host.is_empty());
-    let host = host.map_or_else(String::new, |host| format!("{host}, "));
+    let host =
+        node.sidecar_name().or(host.map(str::to_owned)).map_or_else(String::new, |host| format!("{host}, "));
     format!("{} ({host}{})", name_nodes(key.cluster, &[key.id]), node.addr)
 }
 

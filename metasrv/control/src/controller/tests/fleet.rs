@@ -8,5 +8,6 @@ mod capacity;
 mod followers;
 mod impairment;
 mod machine;
+mod pools;
 mod quarantine;
 mod world;

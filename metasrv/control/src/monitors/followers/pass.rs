@@ -9,6 +9,7 @@ use metasrv_core::follower::{FollowerState, MAX_FOLLOWERS};
 use metasrv_core::health_verdict::Contact;
 use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId};
 use metasrv_core::placement::Needs;
+use metasrv_core::pool::PoolKey;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::RegionTarget;
 
@@ -163,7 +164,9 @@ fn copies<'a>(
     let state =
         |key: NodeKey| (key.id, reports.get(&key).and_then(|it| it.get(&region)).map(|(_, state)| *state));
     copies.listed = placement.into_iter().flat_map(Placement::keys).map(state).collect();
-    copies.is_claimed = inputs.claimed.contains(&region);
+    let pool = PoolKey::new(route.node.cluster, &route.storage);
+    copies.is_claimed = inputs.claimed.contains(&region) || inputs.reconnecting.contains(&pool);
+    copies.is_held = inputs.held_pools.contains(&pool);
     copies.target = inputs.preloads.get(&region).map(|preload| preload.to);
     let avoided = inputs.avoided.range((region, NodeId(0))..=(region, NodeId(u64::MAX)));
     copies.avoided = avoided.map(|(_, node)| *node).collect();
@@ -179,7 +182,7 @@ fn plan_cluster(
 ) {
     let mut options = Options::default();
     options.is_held = inputs.is_held;
-    options.max_changes = if inputs.reconnecting.contains(&cluster) { 0 } else { MAX_CHANGES_PER_PASS };
+    options.max_changes = MAX_CHANGES_PER_PASS;
     let plan = plan(hosts, regions, &options);
     for (region, nodes) in plan.changes {
         let placement = Placement { cluster, nodes, ..placements.get(&region).cloned().unwrap_or_default() };

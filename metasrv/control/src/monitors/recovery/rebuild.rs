@@ -92,9 +92,15 @@ pub async fn recover(
     }
     let mut plan = plan::plan(&contents, &known, &request)?;
     for (id, _) in states.iter().filter(|(id, _)| !plan.rebuild.storages.iter().any(|it| *it == ***id)) {
-        plan.response
-            .warnings
-            .push(format!("storage {id:?} is left out, because none of its datanodes can list it"));
+        let has_sidecars =
+            leader.nodes().iter().any(|node| node.is_sidecar(node.key()) && node.storage == *id);
+        if !has_sidecars {
+            plan.response
+                .warnings
+                .push(format!("storage {id:?} is left out, because none of its datanodes can list it"));
+        } else if !known.keyspaces.values().any(|name| **name == **id) {
+            plan.response.warnings.push(sidecar_warning(id));
+        }
     }
     if !request.dry_run && plan.has_work() {
         record_drops(leader, mailbox, &states, &plan).await;
@@ -115,6 +121,14 @@ pub async fn recover(
     }
     plan.response.pending = leader.recovery().pending.clone().unwrap_or_default();
     Ok(plan.response)
+}
+
+/// Explains why a plan lacks the keyspace of sidecars.
+pub fn sidecar_warning(keyspace: &str) -> String {
+    format!(
+        "keyspace {keyspace} belongs to sidecars, so no storage records it. A sidecar that has served it, or that starts \
+         with --regions, creates it again. Check with `metactl status --keyspace {keyspace}`"
+    )
 }
 
 fn read_metadata(leader: &Leader, states: &StorageStates) -> Metadata {

@@ -8,11 +8,11 @@ use metasrv_core::balance::Participation;
 use metasrv_core::health_verdict::Contact;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey};
 use metasrv_core::placement::{Candidate, Exclusion};
-use metasrv_core::sharding::Membership;
+use metasrv_core::sharding::{Membership, SchedulingPause};
 use metasrv_core::time::BootTime;
 
 use crate::schedulers::scheduler::ClusterView;
-use metasrv_leader::Node;
+use metasrv_leader::{Node, Standing};
 
 /// Number of rounds after a datanode's start in which filling it by load costs no budget: 30 minutes.
 const NEW_NODE_ROUNDS: u32 = 60;
@@ -26,10 +26,14 @@ pub enum Absence {
     Disconnected,
     /// A storage check or a probe has failed, or writes are stuck.
     Failing,
+    /// The datanode is a worker that must first succeed with one region.
+    OnTrial,
     /// The datanode's program does not support instructions.
     NoInstructions,
     /// The datanode's balance delay ends at this time.
     Delayed(BootTime),
+    /// The brake or a failover pauses the datanode's pool.
+    Paused(SchedulingPause),
 }
 
 impl Absence {
@@ -41,6 +45,8 @@ impl Absence {
             Absence::Failing => {
                 "the datanode has failed a storage check or a port probe, or its writes are stuck".to_owned()
             }
+            Absence::Paused(pause) => format!("on the datanode's storage, {}", pause.describe(now)),
+            Absence::OnTrial => "the worker has not shown yet that its calls succeed".to_owned(),
             Absence::NoInstructions => "the datanode does not support instructions".to_owned(),
             Absence::Delayed(until) => {
                 format!(
@@ -80,7 +86,8 @@ impl Members {
             let Some(node) = view.leader.nodes().get(&NodeKey::datanode(id, candidate.node)) else {
                 continue;
             };
-            let standstill = (!is_requested).then(|| standstill(view, &node, now)).flatten();
+            let paused = cluster.paused_pools.get(&node.pool(node.key())).copied().map(Absence::Paused);
+            let standstill = (!is_requested).then(|| standstill(view, &node, now).or(paused)).flatten();
             let running = cluster.migrations.get(&candidate.node).copied().unwrap_or(0);
             let mut member = Membership::DEFAULT.clone();
             member.takes_part =
@@ -136,6 +143,8 @@ fn standstill(view: &ClusterView, node: &Node, now: BootTime) -> Option<Absence>
         Some(Absence::NoInstructions)
     } else if node.write_health.vitals.is_failing() || node.stuck_regions() > 0 {
         Some(Absence::Failing)
+    } else if node.write_health.standing == Some(Standing::OnTrial) {
+        Some(Absence::OnTrial)
     } else {
         (now < ready_at).then_some(Absence::Delayed(ready_at))
     }

@@ -103,6 +103,7 @@ impl Machine {
                 error: "too many open files".to_owned(),
             }),
             requests_succeed: self.has_clients,
+            ..WriteHealth::default()
         }
     }
 }

@@ -1,0 +1,41 @@
+//! The brake of each pool. The simulation's phase `healing` runs the same rules with the real SDK.
+
+use super::impairment::fleet;
+use super::machine::Spec;
+use super::world::{Installation, ROUND, World, sleep};
+
+#[tokio::test(start_paused = true)]
+async fn replacements_release_the_brake_across_a_change_of_leader_and_restarts_do_not() {
+    let mut world = fleet(Installation::New, vec![Spec::default(); 4]).await;
+    (1..=4).for_each(|id| world.kill(id));
+    sleep(10).await;
+    world.start(1, Spec::default());
+    world.start(5, Spec::default());
+    sleep(60).await;
+    world.change_leader().await;
+    sleep(60).await;
+    assert_eq!((world.failovers().await.len(), world.writable().len()), (0, 16));
+    world.start(6, Spec::default());
+    world.wait_until(3, |world| world.writable().len() == 64).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_engaged_brake_delays_no_failover_move_or_follower_of_another_pool() {
+    let mut world = World::followed(Installation::New, 3, 1, 4).await;
+    for id in 11..=14 {
+        world.start(id, Spec { storage: "other", ..Spec::default() });
+        sleep(2).await;
+        world.create(1, "", Some(id)).await.unwrap();
+    }
+    sleep(5).await;
+    (11..=14).for_each(|id| world.kill(id));
+    let spec = world.machine(1, |machine| machine.spec.clone());
+    world.kill(1);
+    world.wait_until(8, |world| world.writable().len() == 12).await;
+    world.start(4, spec);
+    let followers = |world: &World| {
+        world.machines.running.lock().values().map(|it| it.datanode.followers.len()).sum::<usize>()
+    };
+    world.wait_until(30 * ROUND, |world| world.is_even() && followers(world) == 12).await;
+    assert!(world.status().await.1.iter().any(|(code, _)| code == "too_many_silent"));
+}
