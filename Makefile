@@ -80,7 +80,7 @@ help:
 	@echo '  make chaos              inject real faults and measure the pauses; ROUNDS=5 sets the rounds of each fault'
 	@echo '                          PROFILE=debug checks the counts with the build of make test'
 	@echo '                          FAULT=leader-kill selects one fault. These prefixes select a group:'
-	@echo '                          leader-, etcd-, region-, keyspace-, fleet-, follower-, disaster-, contain-, sidecar-, mixed (tests/README.md)'
+	@echo '                          leader-, etcd-, region-, keyspace-, fleet-, follower-, disaster-, contain-, sidecar-, heal-, mixed (tests/README.md)'
 	@echo '  make sharding           simulate sharding by load in virtual time; ARGS="--seeds 3" runs fewer seeds'
 	@echo 'Verify the protocol'
 	@echo '  make model              model-check the protocol, then remove each rule; ARGS=--steps prints the traces'
@@ -177,7 +177,7 @@ HAS_S3 := [ -x $(TARGET)/s3/bin/minio ]
 # 0d3ef40, and upgrades it.
 test-machines: export METASRV_BIN_DIR := $(TARGET)/debug
 test-machines: etcd s3
-	@if [ "$$(id -u)" = 0 ] && $(HAS_DOCKER) && $(HAS_S3); then set -e; $(CARGO) programs; \
+	@if [ "$$(id -u)" = 0 ] && $(HAS_DOCKER) && $(HAS_S3); then set -e; $(CARGO) programs --bin accounts; \
 		python3 tests/manual/machines.py pages $(ARGS); \
 		sh tools/build-base.sh 0d3ef40 $(UPGRADE)/0d3ef40 $(UPGRADE)/build; \
 		python3 tests/manual/machines.py old-manual $(ARGS); \
@@ -264,11 +264,11 @@ scale: etcd
 	$(RELEASE) --bin scale
 	METASRV_BIN_DIR=$(TARGET)/release $(TARGET)/release/scale $(ARGS)
 
-# Network namespaces need root. The fleet faults and the disasters use all storages, and the follower and sidecar faults PostgreSQL. Without FAULT, all faults run.
+# Network namespaces need root. The fleet faults and the disasters use all storages, and the follower, sidecar and heal faults PostgreSQL. Without FAULT, all faults run.
 FLEET_FAULTS := $(filter fleet-% disaster-%,$(or $(FAULT),fleet-))
 chaos: etcd $(if $(FLEET_FAULTS)$(findstring s3,$(ARGS)),s3) \
-		$(if $(FLEET_FAULTS)$(filter follower-% sidecar-%,$(FAULT))$(findstring postgres,$(ARGS)),postgres)
-	$(PROGRAMS) --bin chaos --bin kv-shard
+		$(if $(FLEET_FAULTS)$(filter follower-% sidecar-% heal-%,$(FAULT))$(findstring postgres,$(ARGS)),postgres)
+	$(PROGRAMS) --bin chaos --bin kv-shard --bin accounts
 	METASRV_BIN_DIR=$(TARGET)/$(PROFILE) $(TARGET)/$(PROFILE)/chaos \
 		$(if $(FAULT),--fault $(FAULT)) $(if $(ROUNDS),--rounds $(ROUNDS)) $(ARGS)
 

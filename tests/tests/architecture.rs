@@ -177,7 +177,7 @@ const OTHER_CRATES: [(&str, &str); 21] = [
         "metasrv-bench",
         "tests proto core client tls base store server metasrv datanode datanode-object datanode-postgres",
     ),
-    ("metasrv-chaos", "tests proto core client store datanode datanode-postgres"),
+    ("metasrv-chaos", "tests proto core client tls store datanode datanode-postgres"),
     ("accounts", "datanode datanode-postgres"),
     ("embed", "datanode"),
     ("queue", "datanode embed"),

@@ -5,8 +5,8 @@
 //! - faults, which are made of the outages in [`world::outage`],
 //! - the [`check`] of the recorded requests.
 //!
-//! The modules [`mixed`], [`leader`], [`region`], [`keyspace`], [`fleet`], [`follower`], [`disaster`], [`contain`] and
-//! [`sidecar`] are the runs. [`status`] judges `metactl status` during each of them.
+//! The modules [`mixed`], [`leader`], [`region`], [`keyspace`], [`fleet`], [`follower`], [`disaster`], [`contain`],
+//! [`sidecar`] and [`heal`] are the runs. [`status`] judges `metactl status` during each of them.
 //! tests/README.md describes them.
 
 pub mod check;
@@ -14,6 +14,7 @@ pub mod contain;
 pub mod disaster;
 pub mod fleet;
 pub mod follower;
+pub mod heal;
 pub mod keyspace;
 pub mod leader;
 pub mod mixed;

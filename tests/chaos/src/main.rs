@@ -11,7 +11,9 @@ use metasrv_chaos::order::{Kind, Options, Order};
 use metasrv_chaos::status::long_fault::{self, LongFault};
 use metasrv_chaos::storage::StorageKind;
 use metasrv_chaos::world::network;
-use metasrv_chaos::{contain, disaster, fleet, follower, keyspace, leader, mixed, region, sidecar, status};
+use metasrv_chaos::{
+    contain, disaster, fleet, follower, heal, keyspace, leader, mixed, region, sidecar, status,
+};
 use metasrv_tests::figures::Figures;
 use metasrv_tests::machine;
 use rustix::process::{Resource, getrlimit};
@@ -87,6 +89,7 @@ impl Plan {
         plan.add(options, disaster::run)?;
         plan.add(options, contain::run)?;
         plan.add(options, sidecar::run)?;
+        plan.add(options, heal::run)?;
         if options.quick || plan.runs.is_empty() {
             plan.add(options, long_fault::run)?;
         } else {

@@ -9,7 +9,7 @@ use crate::storage::StorageKind;
 #[derive(Clone, Default, Debug, clap::Parser)]
 #[command(about = "Inject real faults, check safety, and measure the pauses")]
 pub struct Options {
-    /// A fault, or a prefix such as `leader-`, `etcd-`, `region-`, `keyspace-`, `fleet-`, `follower-`, `disaster-`, `contain-` or `sidecar-`; or `mixed` [default: all]
+    /// A fault, or a prefix such as `leader-`, `etcd-`, `region-`, `keyspace-`, `fleet-`, `follower-`, `disaster-`, `contain-`, `sidecar-` or `heal-`; or `mixed` [default: all]
     #[arg(long, default_value = "", hide_default_value = true)]
     pub fault: String,
     /// Rounds of each fault

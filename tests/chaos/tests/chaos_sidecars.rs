@@ -1,6 +1,24 @@
-//! The quick form of `make chaos FAULT=sidecar-`.
+//! The quick forms of `make chaos FAULT=sidecar-` and `FAULT=heal-`.
+
+async fn heals(fault: &str) {
+    let printed = crate::run_quickly(&format!("--fault {fault}"), 0).await;
+    assert!(printed.figure("heal_writes") > 50.0, "{}", printed.0);
+    for figure in ["heal_regions_stuck", "heal_neighbour_failovers_held", "heal_lost_writes"] {
+        assert_eq!(printed.figure(figure), 0.0, "{figure}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn applications_with_tls_heal_after_kills_and_a_power_cut() {
+    heals("heal-kill-").await;
+}
 
 mod soak {
+    #[tokio::test(flavor = "multi_thread")]
+    async fn workers_heal_after_a_bad_release() {
+        super::heals("heal-release").await;
+    }
+
     #[tokio::test(flavor = "multi_thread")]
     async fn faults_of_applications_lose_no_write() {
         let printed = crate::run_quickly("--fault sidecar-app-", 0).await;

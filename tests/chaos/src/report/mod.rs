@@ -44,7 +44,7 @@ pub struct Figure {
     pub name: &'static str,
     /// The measured value.
     pub value: f64,
-    unit: &'static str,
+    pub(crate) unit: &'static str,
     limit: Option<f64>,
     /// Whether exceeding the limit fails the run. Counts do; times depend on the host, and are only reported.
     is_binding: bool,

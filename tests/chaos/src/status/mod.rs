@@ -67,8 +67,9 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Runs `status` only while a finding applies, so that it disturbs no measurement of a short fault.
-    pub fn start(replicas: Vec<String>) -> Watch {
+    /// Runs `status` only while a finding applies, so that it disturbs no measurement of a short fault. `flags` tell
+    /// `metactl` how to reach the cluster.
+    pub fn start(flags: String) -> Watch {
         let (evidence, mut task) = (Arc::<Mutex<Evidence>>::default(), JoinSet::new());
         let shared = Arc::clone(&evidence);
         task.spawn(async move {
@@ -76,7 +77,7 @@ impl Watch {
                 let began = now();
                 tokio::time::sleep(INTERVAL).await;
                 let Some(finding) = lock(&shared).finding(now()) else { continue };
-                let contradiction = contradiction(finding, &replicas).await;
+                let contradiction = contradiction(finding, &flags).await;
                 if is_confirmed(&shared, finding).await {
                     let score = &mut lock(&SCORES)[finding as usize];
                     score.compared += now().since(began);
@@ -109,7 +110,7 @@ async fn is_confirmed(evidence: &Mutex<Evidence>, finding: Finding) -> bool {
 }
 
 /// Returns the summary of `status` if it contradicts the finding.
-async fn contradiction(finding: Finding, replicas: &[String]) -> Option<String> {
+async fn contradiction(finding: Finding, flags: &str) -> Option<String> {
     let (is_healthy, lacks_writers, summary) = match PLANTED.get() {
         Some(planted) => (
             *planted == PlantedStatus::Healthy,
@@ -117,9 +118,7 @@ async fn contradiction(finding: Finding, replicas: &[String]) -> Option<String> 
             format!("{planted:?} (planted)"),
         ),
         None => {
-            let run =
-                metactl::run(metactl::command(&format!("status -o json --metasrv {}", replicas.join(","))))
-                    .await;
+            let run = metactl::run(metactl::command(&format!("status -o json {flags}"))).await;
             let json: serde_json::Value = serde_json::from_str(&run.data).unwrap_or_default();
             let counts = ["regions_without_writer", "regions_in_doubt"].map(|field| json[field].as_u64());
             (run.code == 0, counts.iter().any(|count| *count > Some(0)), json["summary"].to_string())

@@ -132,7 +132,10 @@ impl World {
             replicas.push(Replica::new_at(place.clone(), &format!("metasrv-{index}"), arguments.clone()));
         }
         let mut world = World {
-            watch: Watch::start(replicas.iter().map(Replica::addr).collect()),
+            watch: Watch::start(format!(
+                "--metasrv {}",
+                Vec::from_iter(replicas.iter().map(Replica::addr)).join(",")
+            )),
             datanodes: Vec::new(),
             storage,
             metasrv_proxy: match proxy_port {

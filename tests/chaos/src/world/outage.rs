@@ -12,8 +12,8 @@ use rustix::process::Signal;
 
 use super::World;
 
-/// Pause between two kills of a datanode. Earlier kills look like a region that kills its processes, which the leader
-/// quarantines. The margin covers the heartbeat that shows the region's survival.
+/// Pause between two kills whose write pause is measured. An earlier kill cannot be told from a region that kills its
+/// processes, so the figure would include a back-off. `heal-quick-kills` checks such kills.
 pub const BETWEEN_KILLS: Duration = PROOF_TIME.saturating_add(Duration::from_millis(1_500));
 
 /// A part of the world that can fail.
