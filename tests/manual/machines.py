@@ -19,6 +19,7 @@ Needs root, Docker, and `make etcd s3`. Each `sh` and `console` block runs as it
     skip=REASON    the block does not run
 
 After each page, and at `before=check-keys`, the test writes more keys and reads back every key that it has written.
+In `pages`, three applications share the cluster. After each stage, they must serve and `status` must be healthy.
 """
 
 import argparse
@@ -32,8 +33,9 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from machines_apps import Applications
 from machines_hosts import Failure, Network, retry
-from machines_manual import CLUSTER, TARGET, Manual, build_packages
+from machines_manual import APP_HOSTS, CLUSTER, TARGET, Manual, build_packages
 from pages import read_blocks
 
 MAX_INSTALL_COMMANDS = 10
@@ -136,7 +138,7 @@ def page_stages(manual: Manual) -> list[Stage]:
     """Each page needs the cluster that the earlier ones leave."""
 
     def prepare() -> None:
-        manual.boot_all([*CLUSTER, "db4", "workstation", "spare", "trial"])
+        manual.boot_all([*CLUSTER, *APP_HOSTS, "db4", "workstation", "spare", "trial"])
         manual["workstation"].check(PREPARE_WORKSTATION)
         manual["trial"].check("ln -s /mnt/*.deb .")
         manual["spare"].check("ln -s /mnt/*.tar.gz .")
@@ -144,10 +146,14 @@ def page_stages(manual: Manual) -> list[Stage]:
     def pages(*names: str) -> list[Stage]:
         return [(f"docs/{name}.md", partial(follow, manual, name)) for name in names]
 
-    return [
-        ("the number of commands", count_commands),
-        ("the machines", prepare),
-        *pages("deploy/machines"),
+    def then_check(stage: Callable[[], object]) -> None:
+        stage()
+        applications.check()
+
+    applications = Applications(manual)
+    installation = [("the number of commands", count_commands), ("the machines", prepare), *pages("deploy/machines")]
+    operation: list[Stage] = [
+        ("the applications", applications.attach),
         ("the writer starts", manual.start_writer),
         *pages("operate/maintenance", "deploy/security", "operate/monitoring"),
         ("no write is lost", manual.stop_writer),
@@ -155,7 +161,9 @@ def page_stages(manual: Manual) -> list[Stage]:
         *pages("operate/backup", "operate/upgrade"),
         ("a bad installation changes nothing", partial(refuse_bad_installs, manual)),
         ("a machine with another name", partial(replace_under_another_name, manual)),
+        ("a power cut", applications.cut_power),
     ]
+    return [*installation, *[(name, partial(then_check, stage)) for name, stage in operation]]
 
 
 def old_manual_stages(manual: Manual) -> list[Stage]:

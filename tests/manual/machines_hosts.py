@@ -9,15 +9,17 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
-PACKAGES = "passwd,systemd,openssl,ca-certificates,curl,openssh-client,openssh-server,etcd-client"
+PACKAGES = "passwd,systemd,openssl,ca-certificates,curl,openssh-client,openssh-server,etcd-client,python3,postgresql"
 # Root may log in to every machine. Name resolution and the clock belong to Docker.
 CUSTOMIZE = (
     "mkdir -p /root/.ssh && ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/id_ed25519"
     " && cp /root/.ssh/id_ed25519.pub /root/.ssh/authorized_keys"
     " && printf 'StrictHostKeyChecking no\\nLogLevel ERROR\\nKexAlgorithms curve25519-sha256\\n' >/root/.ssh/config"
     " && systemctl mask getty.target systemd-sysctl systemd-binfmt systemd-modules-load systemd-pstore timers.target"
+    " && systemctl disable postgresql"
     " && : >/etc/machine-id"
 )
 IMAGE = "metasrv-machine:" + hashlib.sha256((PACKAGES + CUSTOMIZE).encode()).hexdigest()[:12]
@@ -164,10 +166,20 @@ class Network:
         run("docker", "rm", "--force", "--volumes", machine.container)
         machine.close()
 
+    def cut_power(self, hosts: list[str]) -> None:
+        """Kills all processes of these machines at once, and boots the machines from their disks."""
+        containers = [self.machines[host].container for host in hosts]
+        run("docker", "kill", *containers)
+        run("docker", "start", *containers)
+        for host, container in zip(hosts, containers, strict=True):
+            self.machines[host].close()
+            self.machines[host] = Machine(container)
+            retry(partial(self.machines[host].check, "systemctl is-active ssh"))
+
     def print_logs(self) -> None:
         """Prints the end of each machine's journal."""
         for host, machine in sorted(self.machines.items()):
-            for unit in ("etcd", "metasrv-etcd", "metasrv", "datanode", "metasrv-snapshot", "minio", "writer"):
+            for unit in ("etcd", "metasrv-etcd", "metasrv", "datanode", "metasrv-snapshot", "minio", "writer", "app-*"):
                 journal = ["journalctl", "--quiet", "--lines", "30", "--output", "cat", "--unit", unit]
                 done = subprocess.run(["docker", "exec", machine.container, *journal], capture_output=True, text=True)
                 if done.stdout:

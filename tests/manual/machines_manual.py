@@ -14,6 +14,7 @@ from pages import ROOT, Block, Step, first_missing_line, read_blocks
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
 PROGRAMS = Path(os.environ.get("METASRV_BIN_DIR", TARGET / "debug")).resolve()
 CLUSTER = ["db1", "db2", "db3"]
+APP_HOSTS = ["app1", "app2", "app3"]
 BUCKET_HOST = "s3.example.com"
 KEYS_PER_PAGE = 8
 WRITER_PREFIX = "writer-"
@@ -70,6 +71,12 @@ def prepare_bucket(files: Path) -> None:
     run(*new, "-subj", "/CN=public", "-keyout", key, "-out", ca, "-addext", "basicConstraints=critical,CA:TRUE")
     new += ["-subj", "/CN=s3", "-addext", f"subjectAltName=DNS:{BUCKET_HOST}"]
     run(*new, "-CA", ca, "-CAkey", key, "-keyout", files / "s3.key", "-out", files / "s3.pem")
+
+
+def without_applications(node_list: str) -> str:
+    """Returns the list as the pages show it, for a cluster without the test's applications."""
+    lines = [line for line in node_list.splitlines() if not any(host in line for host in APP_HOSTS)]
+    return "\n".join(line.removesuffix("SIDECAR").removesuffix("-") for line in lines)
 
 
 class Manual:
@@ -156,6 +163,8 @@ class Manual:
             print(transcript)
         if str(code) not in block.options.get("exit", "0").split(","):
             raise Failure(f"exit code {code} at {transcript}")
+        if step.command.strip() == "metactl node list":
+            output = without_applications(output)
         if (missing := first_missing_line(step.output, output)) is not None:
             raise Failure(f"the page shows a line that the output lacks:\n{missing}\nat {transcript}")
         if "complete" in block.options and len(output.splitlines()) != len(step.output):
