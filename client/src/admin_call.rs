@@ -274,6 +274,22 @@ impl AdminCaller {
         }
     }
 
+    /// Sends an idempotent call to the leader once. The outer error is one that another attempt may cure.
+    pub(crate) async fn call_leader_once<T, F>(
+        &self,
+        what: &'static str,
+        call: impl Fn(Channel) -> F,
+    ) -> Result<Result<T, ClientError>, ClientError>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        match self.attempt(what, Idempotency::Idempotent, self.limit, call).await {
+            Ok(value) => Ok(Ok(value)),
+            Err(LeaderCallError::Final(error)) => Ok(Err(error)),
+            Err(LeaderCallError::Retryable(error)) => Err(error),
+        }
+    }
+
     async fn attempt<T, F>(
         &self,
         what: &'static str,

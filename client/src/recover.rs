@@ -53,8 +53,17 @@ pub(crate) async fn recover(
         let mut stub = stub.max_decoding_message_size(caller.max_message_bytes());
         Ok(stub.recover(request.clone()).await?.into_inner())
     };
-    let mut failure = match caller.client.ask_leader().await {
-        Ok(_) => return caller.call_leader(WHAT, Idempotency::Idempotent, call).await,
+    let leader = caller.client.ask_leader().await;
+    let had_leader = leader.is_ok();
+    let mut failure = match leader {
+        Ok(_) if request.progress_only => {
+            return caller.call_leader(WHAT, Idempotency::Idempotent, call).await;
+        }
+        // The leader of an erased store steps down and has no successor, so waiting for one would never end.
+        Ok(_) => match caller.call_leader_once(WHAT, call).await {
+            Ok(answer) => return answer,
+            Err(error) => error,
+        },
         Err(error) if request.progress_only => return Err(error),
         Err(error) => error,
     };
@@ -66,6 +75,10 @@ pub(crate) async fn recover(
             Err(error) if !has_answer && caller.client.peers().len() == 1 => failure = error,
             Err(_) => {}
         }
+    }
+    if had_leader && !has_answer {
+        // No replica took the request, as during an ordinary election.
+        return caller.call_leader(WHAT, Idempotency::Idempotent, call).await;
     }
     Err(failure)
 }
