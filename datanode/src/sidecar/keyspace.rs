@@ -22,7 +22,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// The installation and the term that the sidecar knows.
 type Era = (u64, u64);
 
-/// What the sidecar knows about its keyspace.
+/// Last known state of the sidecar's keyspace, which decides whether the sidecar creates it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
     /// The keyspace should be created.

@@ -310,7 +310,7 @@ impl Node {
         self.write_health.vitals.calls().is_some() || self.is_automatic(key)
     }
 
-    /// Returns the name of a sidecar for people, or `None` for another node.
+    /// Returns this node's display name if it is a sidecar, and `None` otherwise.
     pub fn sidecar_name(&self) -> Option<String> {
         metasrv_base::format::sidecar_name(
             &self.keyspaces,

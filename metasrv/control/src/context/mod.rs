@@ -53,7 +53,7 @@ pub struct Context {
     pub claims: Claims,
     /// Datanodes that have regions and are lost, or whose recorded process has ended.
     pub lost_nodes: BTreeSet<NodeKey>,
-    /// Those of `lost_nodes` that are only silent, by pool.
+    /// Lost datanodes that have regions and no proven exit, grouped by pool.
     pub silent_by_pool: BTreeMap<PoolKey, BTreeSet<NodeKey>>,
     /// Lost datanodes whose regions no other datanode can take.
     pub stranded_nodes: BTreeSet<NodeKey>,
