@@ -236,6 +236,13 @@ pub(crate) fn never_sent(status: &Status) -> bool {
     })
 }
 
+/// Returns whether a request failed because its connection or stream broke. The status code does not show
+/// that: tonic picks `UNKNOWN`, `CANCELLED` or `INTERNAL`, depending on the moment of the break.
+pub(crate) fn is_broken_connection(status: &Status) -> bool {
+    let mut causes = std::iter::successors(std::error::Error::source(status), |cause| cause.source());
+    causes.any(|cause| cause.is::<hyper::Error>())
+}
+
 /// Describes a failed call in one line: the peer's message, or the cause of the connection failure.
 pub(crate) fn describe(status: &Status) -> String {
     if !sent_by_peer(status) {

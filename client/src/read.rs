@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use crate::copies::{Candidate, CopyId, MIN_HEDGE_DELAY, Outcome};
+use crate::error::is_broken_connection;
 use crate::retry::{CallTarget, RetryPolicy, RetryState};
 use crate::route_cache::RouteCache;
 use crate::route_table::Route;
@@ -54,7 +55,7 @@ impl Router {
     /// | a copy | the read | later reads |
     /// | --- | --- | --- |
     /// | responds with `FAILED_PRECONDITION` | tries the next copy at once | avoid that copy for 1 s |
-    /// | fails with `UNAVAILABLE`, `UNKNOWN`, `CANCELLED` or `DEADLINE_EXCEEDED` | tries the next copy at once | avoid that datanode for 1 s |
+    /// | fails with `UNAVAILABLE`, `UNKNOWN`, `CANCELLED`, `DEADLINE_EXCEEDED` or a broken connection | tries the next copy at once | avoid that datanode for 1 s |
     /// | takes much longer than recent reads, and at least 20 ms | also tries the next copy | avoid that datanode, except for a probe at least once per second |
     /// | returns any other error | returns it | |
     ///
@@ -226,6 +227,7 @@ impl<'a> Read<'a> {
             Err(Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded) => {
                 Outcome::Broken
             }
+            _ if response.as_ref().is_err_and(is_broken_connection) => Outcome::Broken,
             _ => Outcome::Served(attempt.began.elapsed()),
         };
         self.record(attempt, outcome);

@@ -13,6 +13,7 @@ use rand::Rng as _;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
+use crate::error::is_broken_connection;
 use crate::route_cache::RouteCache;
 use crate::route_table::Route;
 use crate::router::{CallError, KeyPosition, Router};
@@ -36,11 +37,12 @@ pub(crate) enum RetryPolicy {
 }
 
 impl RetryPolicy {
-    fn allows_retry(self, code: Code) -> bool {
-        match code {
+    fn allows_retry(self, status: &Status) -> bool {
+        match status.code() {
             Code::FailedPrecondition => true,
-            Code::Unavailable | Code::Unknown => self == RetryPolicy::IfTransient,
-            _ => false,
+            _ if self == RetryPolicy::IfNotExecuted => false,
+            Code::Unavailable | Code::Unknown => true,
+            _ => is_broken_connection(status),
         }
     }
 }
@@ -141,7 +143,7 @@ impl RetryState {
             let left = self.deadline.saturating_duration_since(Instant::now());
             match tokio::time::timeout(left, answer).await {
                 Ok(Ok(done)) => return Ok(Some(done)),
-                Ok(Err(status)) if self.policy.allows_retry(status.code()) => {
+                Ok(Err(status)) if self.policy.allows_retry(&status) => {
                     self.record_failure(target, Some(route), status)
                 }
                 Ok(Err(status)) => return Err(CallError::Failed(status)),

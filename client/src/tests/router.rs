@@ -5,8 +5,13 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use metasrv_proto::admin::GetRequest;
+use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::key::place;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpListener;
 use tokio::time::Instant;
+use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
 use super::fake_regions::{LIMIT, RESPONSE_DELAY, Regions, bounds, key};
@@ -95,6 +100,48 @@ async fn what_may_have_been_done_is_not_called_undone() {
     );
     let ended: Result<(), _> = router.call_idempotent(b"a", LIMIT, &mut call).await;
     assert!(matches!(&ended, Err(CallError::TimedOut { why, .. }) if why == "no writer"), "{ended:?}");
+}
+
+/// Returns the status of a request whose stream the server resets with this HTTP/2 error code.
+async fn status_after_reset(reason: u8) -> Status {
+    const HEADERS: u8 = 1;
+    const RST_STREAM: u8 = 3;
+    const SETTINGS: u8 = 4;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = Endpoint::from_shared(format!("http://{}", listener.local_addr().unwrap())).unwrap();
+    let serve = async {
+        let (mut socket, _) = listener.accept().await.unwrap();
+        socket.write_all(&[0, 0, 0, SETTINGS, 0, 0, 0, 0, 0]).await.unwrap();
+        let (mut preface, mut header) = ([0; 24], [0; 9]);
+        socket.read_exact(&mut preface).await.unwrap();
+        while header[3] != HEADERS {
+            socket.read_exact(&mut header).await.unwrap();
+            socket.read_exact(&mut vec![0; header[2].into()]).await.unwrap();
+        }
+        socket.write_all(&[0, 0, 4, RST_STREAM, 0, 0, 0, 0, 1, 0, 0, 0, reason]).await.unwrap();
+        socket
+    };
+    let mut client = KeyValueClient::new(endpoint.connect_lazy());
+    tokio::join!(client.get(GetRequest::default()), serve).0.unwrap_err()
+}
+
+#[tokio::test]
+async fn a_broken_connection_is_retried_whatever_its_status_code() {
+    let (_regions, router) = Regions::new(false, &[]);
+    let once = |status: &Status| {
+        let mut first = Some(status.clone());
+        move |_: Route| std::future::ready(first.take().map_or(Ok(()), Err))
+    };
+    for (reason, code) in [(8, Code::Cancelled), (2, Code::Internal)] {
+        let broken = status_after_reset(reason).await;
+        assert_eq!(broken.code(), code);
+        router.call_idempotent(b"a", LIMIT, once(&broken)).await.unwrap();
+        let mut read = once(&broken);
+        router.read(b"a", Duration::ZERO, LIMIT, |route, _| read(route)).await.unwrap();
+        router.call(b"a", LIMIT, once(&broken)).await.unwrap_err();
+        let from_datanode = Status::new(code, "no");
+        router.call_idempotent(b"a", LIMIT, once(&from_datanode)).await.unwrap_err();
+    }
 }
 
 /// Checks that the futures of `call` and `call_idempotent` are `Send`, so that servers can run them in

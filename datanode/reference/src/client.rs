@@ -163,7 +163,7 @@ impl Keyspace {
             Ok(channel) => match send(KeyValueClient::new(channel)).await {
                 // Only a status that the transport created has a source.
                 Err(status) if std::error::Error::source(&status).is_some() => {
-                    (status.code(), "the connection was lost during the request".to_owned())
+                    (Code::Unavailable, "the connection was lost during the request".to_owned())
                 }
                 result => return result,
             },
