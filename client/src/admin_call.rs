@@ -199,6 +199,9 @@ impl AdminCaller {
     {
         match self.send_to_replica(self.limit, what, addr, call).await {
             Ok(value) => Ok(Ok(value)),
+            Err(ReplicaCallError::Rejected(status)) if is_not_leader(&status) => {
+                Err(ClientError::NotLeader { addr: addr.to_owned(), leader: None, term: 0 })
+            }
             Err(ReplicaCallError::Rejected(status)) => {
                 let refused = || ClientError::Refused(status.message().to_owned());
                 match definitive_error(&status) {

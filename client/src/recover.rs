@@ -5,6 +5,7 @@ use std::time::Duration;
 use metasrv_proto::admin::operations_client::OperationsClient as Stub;
 use metasrv_proto::admin::supervisor_client::SupervisorClient;
 use metasrv_proto::admin::{OfferStorageRequest, OfferStorageResponse, RecoverRequest, RecoverResponse};
+use tokio::time::Instant;
 
 use crate::admin_call::{AdminCaller, Idempotency};
 use crate::client::MetaClient;
@@ -43,6 +44,9 @@ impl MetaClient {
 }
 
 /// Sends the request to the leader. If there is none, sends it to one replica after another.
+///
+/// If the leader steps down meanwhile, both are retried. An ordinary leader gets a successor. The leader of an erased
+/// store gets none, and the replicas take the request once they have noticed the loss.
 pub(crate) async fn recover(
     caller: &AdminCaller,
     request: &RecoverRequest,
@@ -54,31 +58,33 @@ pub(crate) async fn recover(
         Ok(stub.recover(request.clone()).await?.into_inner())
     };
     let leader = caller.client.ask_leader().await;
-    let had_leader = leader.is_ok();
-    let mut failure = match leader {
-        Ok(_) if request.progress_only => {
-            return caller.call_leader(WHAT, Idempotency::Idempotent, call).await;
-        }
-        // The leader of an erased store steps down and has no successor, so waiting for one would never end.
-        Ok(_) => match caller.call_leader_once(WHAT, call).await {
-            Ok(answer) => return answer,
-            Err(error) => error,
-        },
-        Err(error) if request.progress_only => return Err(error),
-        Err(error) => error,
-    };
-    let mut has_answer = false;
-    for addr in caller.client.peers() {
-        match caller.call_replica_for_answer(WHAT, addr, call).await {
-            Ok(Ok(response)) => return Ok(response),
-            Ok(Err(refusal)) => (failure, has_answer) = (refusal, true),
-            Err(error) if !has_answer && caller.client.peers().len() == 1 => failure = error,
-            Err(_) => {}
-        }
-    }
-    if had_leader && !has_answer {
-        // No replica took the request, as during an ordinary election.
+    if request.progress_only {
+        leader?;
         return caller.call_leader(WHAT, Idempotency::Idempotent, call).await;
     }
-    Err(failure)
+    let (deadline, mut waits) = (Instant::now() + caller.limit, caller.client.config().back_off.start());
+    loop {
+        let mut failure = match &leader {
+            Ok(_) => match caller.call_leader_once(WHAT, call).await {
+                Ok(answer) => return answer,
+                Err(error) => error,
+            },
+            Err(error) => error.clone(),
+        };
+        let mut is_refused = false;
+        for addr in caller.client.peers() {
+            match caller.call_replica_for_answer(WHAT, addr, call).await {
+                Ok(Ok(response)) => return Ok(response),
+                Ok(Err(refusal)) => (failure, is_refused) = (refusal, true),
+                Err(ClientError::NotLeader { .. }) => {}
+                Err(error) if caller.client.peers().len() == 1 => failure = error,
+                Err(_) => {}
+            }
+        }
+        let wait = waits.next_wait();
+        if is_refused || leader.is_err() || Instant::now() + wait >= deadline {
+            return Err(failure);
+        }
+        tokio::time::sleep(wait).await;
+    }
 }

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use metasrv_fakes::operations::{FakeOperations, ScriptedReply};
-use metasrv_fakes::replica::{FakeMetasrv, SilentPeer, reserved_addr, within};
+use metasrv_fakes::replica::{FakeMetasrv, SilentPeer, eventually, reserved_addr, within};
 use metasrv_proto::admin::operations_client::OperationsClient as OperationsStub;
 use metasrv_proto::admin::{
     AnnounceRestartRequest, CancelProcedureRequest, CordonNodeRequest, DecommissionNodeRequest,
     DrainNodeRequest, DropRegionRequest, Event, ListEventsRequest, ListEventsResponse, MigrateRegionRequest,
-    MigrateRegionResponse, RebalanceRequest, SetFailoverRequest, SetFollowersRequest, SetMaintenanceRequest,
+    MigrateRegionResponse, RebalanceRequest, RecoverRequest, SetFailoverRequest, SetFollowersRequest,
+    SetMaintenanceRequest,
 };
 use metasrv_proto::meta::Role;
 use tonic::Code;
@@ -108,6 +109,28 @@ async fn a_lost_answer_is_asked_for_again_only_where_twice_is_once() {
         assert!(matches!(error, ClientError::Unknown { .. }), "{name}: {error}");
     }
     assert_eq!(operations.calls().len(), 2 * TWICE_IS_ONCE.len() + NEVER_TWICE.len());
+}
+
+/// The leader of an erased store steps down during the call, and has no successor. The replica then needs a moment to
+/// notice the loss.
+#[tokio::test]
+async fn a_recovery_outlasts_the_leader_of_an_erased_store() {
+    let not_leader =
+        || ScriptedReply::Error(Code::FailedPrecondition, "this replica does not lead".to_owned());
+    let (fake, operations) = replica(not_leader).await;
+    let erase = async {
+        eventually("the leader is called", || !operations.calls().is_empty()).await;
+        fake.set_leader(None);
+        let called = operations.calls().len();
+        eventually("the replica is called again", || operations.calls().len() > called + 2).await;
+        operations.set_plan(|_| ScriptedReply::Empty);
+    };
+    let client = client([fake.addr.as_str()]);
+    tokio::join!(async { client.recover(RecoverRequest::default()).await.unwrap() }, erase);
+
+    operations.set_plan(move |_| not_leader());
+    let error = client.recover(RecoverRequest::default()).await.unwrap_err();
+    assert!(matches!(error, ClientError::NoLeader { .. }), "{error:?}");
 }
 
 /// Checks that `never_sent` is false for a call in flight when the replica dies, and true for later calls on

@@ -131,5 +131,6 @@ plays! {
     list_procedures(ListProceduresRequest) -> ListProceduresResponse,
     cancel_procedure(CancelProcedureRequest) -> CancelProcedureResponse,
     list_events(ListEventsRequest) -> ListEventsResponse,
+    recover(RecoverRequest) -> RecoverResponse,
     check_store(CheckStoreRequest) -> CheckStoreResponse,
 }
