@@ -117,6 +117,11 @@ try ExitPassesBrake metasrv-core pool
 try RecoveryIsShared metasrv-core quarantine
 try SearchIsLimited metasrv-core quarantine
 try CallsMustOverlap metasrv-core impairment
+try KeyspaceMustExist metasrv-control fleet::applications
+try KeyspaceMustBeOwn metasrv-control fleet::applications
+try LostKeyspaceReturns datanode sidecar::keyspace
+try DroppedKeyspaceStays datanode sidecar::keyspace
+try RenewalEndsNoWrite datanode write_progress
 
 # The model or the simulation sees these rules too. The procedure runner's tests must notice them in the real control loop.
 for pair in UndoRaisesEpoch:faults SourceIsWaitedFor:faults GapIsWithheld:faults UnknownIsSettled:faults WritesCompareRevisions:undone; do

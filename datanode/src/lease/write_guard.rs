@@ -69,7 +69,8 @@ impl WriteGuard {
     /// Takes the deadline of a later guard. Unlike replacing the guard, this does not count as the end of a write.
     #[cfg(feature = "sidecar")]
     pub(crate) fn extend(&mut self, mut later: WriteGuard) {
-        (self.until, later._ticket.is_clone) = (later.until, true);
+        self.until = later.until;
+        later._ticket.is_clone = metasrv_core::guard::Safeguard::RenewalEndsNoWrite.is_enabled();
     }
 
     /// Checks that the guard has not expired. Call this after the write and before acknowledging it.

@@ -127,4 +127,17 @@ mod tests {
             assert_eq!(progress.stuck, Vec::from_iter((second >= 5).then_some((RegionId(2), began))));
         }
     }
+
+    #[cfg(feature = "sidecar")]
+    #[test]
+    fn a_blocked_call_is_stuck_although_its_guard_is_renewed() {
+        let (active, mut sampler) = (Arc::new(ActiveRegions::default()), ProgressSampler::default());
+        let writes = Arc::new(InFlightWrites::new(RegionId(1), Arc::clone(&active)));
+        let (mut call, began) = (guard(&writes), Instant::now());
+        for second in 0..8 {
+            call.extend(guard(&writes));
+            let progress = sampler.sample(&active, began + SAMPLE_INTERVAL * second);
+            assert_eq!(progress.stuck.len(), usize::from(second >= STUCK_INTERVALS));
+        }
+    }
 }

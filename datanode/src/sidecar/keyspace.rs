@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use metasrv_core::guard::Safeguard;
 use metasrv_core::keyspace::MAX_SIDECAR_REGIONS;
 use metasrv_core::recovery::RESTORE_TERM_MARGIN;
 use metasrv_proto::admin::{CreateKeyspaceRequest, ListKeyspacesResponse};
@@ -36,8 +37,12 @@ enum State {
 impl State {
     /// Returns the state after the keyspace was found missing.
     fn missing_in(self, (installation, term): Era) -> State {
-        // The margin is added to the term of a snapshot, which may be older than the one that was seen.
         match self {
+            _ if !Safeguard::LostKeyspaceReturns.is_enabled() && self != State::Wanted => {
+                State::Dropped(installation)
+            }
+            _ if !Safeguard::DroppedKeyspaceStays.is_enabled() => State::Wanted,
+            // The margin is added to the term of a snapshot, which may be older than the one that was seen.
             State::Seen((same, before))
                 if same == installation && term.saturating_sub(before) < RESTORE_TERM_MARGIN / 2 =>
             {

@@ -190,6 +190,11 @@ rules! {
         RecoveryIsShared = "if several regions of a pool kill processes, the recovery of one ends the back-off of the others",
         SearchIsLimited = "suspects that have waited 12 s for their batches are opened together",
         CallsMustOverlap = "a sidecar's failures count as its own only if another's calls succeeded at the same time",
+        KeyspaceMustExist = "an application whose keyspace is missing is reported, and is not ready",
+        KeyspaceMustBeOwn = "an application whose keyspace is on another storage is reported, and is not ready",
+        LostKeyspaceReturns = "a sidecar creates its keyspace again after a recovery or a restore has lost it",
+        DroppedKeyspaceStays = "a running sidecar does not create a keyspace again that an operator has dropped",
+        RenewalEndsNoWrite = "renewing the guard of a blocked call does not count as the end of a write",
     }
     /// Rules that the interruption test checks on a real storage.
     INTERRUPTIONS {

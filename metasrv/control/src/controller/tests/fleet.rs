@@ -3,6 +3,7 @@
 //! A real leader and its control loop run in virtual time with the default durations. Simulated datanodes send
 //! heartbeats, execute migrations, and report storage checks as the SDK does.
 
+mod applications;
 mod balance;
 mod capacity;
 mod followers;

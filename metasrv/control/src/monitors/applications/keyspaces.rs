@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_base::conditions::Kind;
+use metasrv_core::guard::Safeguard;
 use metasrv_core::time::BootTime;
 use metasrv_leader::{KnownKeyspace, Leader};
 
@@ -45,7 +46,9 @@ impl KeyspaceCheck {
                     );
                     continue;
                 }
+                None if !Safeguard::KeyspaceMustExist.is_enabled() => continue,
                 None => (Kind::KeyspaceMissing, "does not exist"),
+                Some(_) if !Safeguard::KeyspaceMustBeOwn.is_enabled() => continue,
                 Some(id) => match self
                     .searched
                     .entry(*id)

@@ -32,6 +32,8 @@ pub(super) struct Spec {
     pub fences: bool,
     pub checks_storage: bool,
     pub listens: bool,
+    /// Whether the datanode cannot serve without the keyspace that `info` names.
+    pub needs_keyspace: bool,
     /// The time that a follower needs to load. `None` if the datanode does not support followers.
     pub follower_load_time: Option<Duration>,
 }
@@ -44,6 +46,7 @@ impl Default for Spec {
             fences: true,
             checks_storage: true,
             listens: true,
+            needs_keyspace: false,
             follower_load_time: None,
         }
     }
@@ -103,6 +106,7 @@ impl Machine {
                 error: "too many open files".to_owned(),
             }),
             requests_succeed: self.has_clients,
+            needs_keyspace: self.spec.needs_keyspace,
             ..WriteHealth::default()
         }
     }
