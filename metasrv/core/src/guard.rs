@@ -185,7 +185,7 @@ rules! {
         RecentLossesCount = "the brake counts a lost datanode for a whole lease, even if its regions have moved",
         TargetIsHeard = "no region fails over to a datanode whose stream has ended or whose heartbeat is overdue",
         SettlingIsLimited = "a cluster that has not recovered from a series of faults for 10 s is unhealthy, even if each fault is short",
-        AutomaticIdsExpire = "the brake stops counting an automatic id after 45 s of silence",
+        AutomaticIdsExpire = "the brake stops counting an automatic id after a limited silence",
         ExitPassesBrake = "the regions of a process that is proven to have exited fail over while the brake is engaged",
         RecoveryIsShared = "if several regions of a pool kill processes, the recovery of one ends the back-off of the others",
         SearchIsLimited = "suspects that have waited 12 s for their batches are opened together",

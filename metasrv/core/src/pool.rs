@@ -4,7 +4,7 @@
 //! return. It therefore does not count those that are not expected back:
 //!
 //! - Each datanode that joins the pool *replaces* one that fell silent before.
-//! - An automatic id expires after [`AUTOMATIC_ID_WAIT`], because a restarted process draws another one.
+//! - An automatic id expires after a limited silence, because a restarted process draws another one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +16,11 @@ use crate::id::{ClusterId, NodeId};
 use crate::time::BootTime;
 
 /// Silence after which a datanode with an automatic id is no longer expected back.
-pub const AUTOMATIC_ID_WAIT: Duration = Duration::from_secs(45);
+const AUTOMATIC_ID_WAIT: Duration = Duration::from_secs(45);
+
+/// The same limit while a pool has a live member for each awaited one. The live ones may be replacements that started in
+/// advance, and are unlikely to be overloaded. The limit leaves time to fail over within 30 s.
+const MATCHED_ID_WAIT: Duration = Duration::from_secs(25);
 
 /// The longest time for which failovers wait to see whether the brake engages.
 const MAX_UNDECIDED: Duration = Duration::from_secs(1);
@@ -57,8 +61,8 @@ pub struct Census {
     live: usize,
     doubted: usize,
     newcomers: Vec<(Moment, NodeId)>,
-    /// The last heartbeat of each silent member, and whether its automatic id is overdue.
-    silent: Vec<(Moment, NodeId, bool)>,
+    /// The last heartbeat of each silent member, and the length of its silence if its id can expire.
+    silent: Vec<(Moment, NodeId, Option<Duration>)>,
 }
 
 impl Census {
@@ -75,9 +79,8 @@ impl Census {
 
     /// Adds a member that is silent without a known cause, and has regions or had some a moment ago.
     pub fn add_silent(&mut self, node: NodeId, heard: Moment, is_automatic: bool, silence: Duration) {
-        let is_overdue =
-            is_automatic && silence >= AUTOMATIC_ID_WAIT && Safeguard::AutomaticIdsExpire.is_enabled();
-        self.silent.push((heard, node, is_overdue));
+        let can_expire = is_automatic && Safeguard::AutomaticIdsExpire.is_enabled();
+        self.silent.push((heard, node, can_expire.then_some(silence)));
     }
 }
 
@@ -113,9 +116,9 @@ impl Pool {
         self.live_since = (census.live > 0).then(|| self.live_since.unwrap_or(now));
         // After a long network fault, the first member that returns must not get the regions of all others.
         let may_expire = self.live_since.is_some_and(|since| now.since(since) >= Limits::default().calm);
-        let is_gone = |node, is_overdue| self.replaced.contains_key(node) || (is_overdue && may_expire);
-        let awaited =
-            census.silent.iter().filter(|(_, node, is_overdue)| !is_gone(node, *is_overdue)).count();
+        let unreplaced = || census.silent.iter().filter(|(_, node, _)| !self.replaced.contains_key(node));
+        let wait = if census.live >= unreplaced().count() { MATCHED_ID_WAIT } else { AUTOMATIC_ID_WAIT };
+        let awaited = unreplaced().filter(|(.., silence)| !may_expire || *silence < Some(wait)).count();
         self.counts = FleetHealth { nodes: census.live + awaited, silent: awaited };
         self.brake.observe(self.counts, now);
         // The wait for calm is meant for members that return and drop out again.
@@ -205,9 +208,9 @@ mod tests {
         for is_automatic in [false, true] {
             let (mut pool, silent) = (Pool::default(), (4, is_automatic));
             assert!(is_held(&mut pool, silent, &[1, 99], 105));
-            assert!((106..130).all(|now| is_held(&mut pool, silent, &[1, 99, 106], now)));
+            assert!((106..120).all(|now| is_held(&mut pool, silent, &[1, 99, 106], now)));
             assert_eq!(pool.counts(), FleetHealth { nodes: 6, silent: 3 });
-            assert!(!is_held(&mut pool, silent, &[1, 99, 106, 130, 130], 130));
+            assert!(!is_held(&mut pool, silent, &[1, 99, 106, 120, 120], 120));
         }
     }
 
@@ -225,11 +228,12 @@ mod tests {
 
     #[test]
     fn only_the_wait_for_an_automatic_id_ends() {
-        let released_at = |is_automatic| {
+        let released_at = |is_automatic, joins| {
             let mut pool = Pool::default();
-            (101..1_000).find(|now| !is_held(&mut pool, (2, is_automatic), &[1], *now))
+            (101..1_000).find(|now| !is_held(&mut pool, (2, is_automatic), joins, *now))
         };
-        assert_eq!((released_at(true), released_at(false)), (Some(145), None));
+        assert_eq!((released_at(true, &[1]), released_at(false, &[1])), (Some(145), None));
+        assert_eq!((released_at(true, &[1, 99]), released_at(false, &[1, 99])), (Some(125), None));
     }
 
     #[test]

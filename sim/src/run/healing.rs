@@ -48,7 +48,8 @@ impl Run {
             3 => self.fail_together(&workers, defect),
             4 => self.roll_out(defect),
             5 => self.roll_back(&workers, defect),
-            6 => self.fail_alone(&workers[0]),
+            6 if number % 16 < 8 => self.fail_alone(&workers[0]),
+            6 => self.replace_in_advance(&workers),
             _ => self.cut_briefly(&workers[(number / 8 % 2) as usize..]),
         }?;
         self.require_healing()
@@ -84,6 +85,14 @@ impl Run {
             self.pause(0..400)?;
             self.sometimes_restart_leader();
         }
+        Ok(())
+    }
+
+    /// Starts a replacement for each worker, and then kills the old ones.
+    fn replace_in_advance(&mut self, workers: &[String]) -> Result<(), Broken> {
+        workers.iter().for_each(|_| _ = self.world.add_worker());
+        self.pause(1_000..15_000)?;
+        workers.iter().for_each(|host| self.world.retire(host));
         Ok(())
     }
 
