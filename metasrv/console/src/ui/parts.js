@@ -57,7 +57,8 @@ export const regionLink = (id) => id && link(`regions/${id}`, {}, `region ${id}`
 
 export function nodeLink(row, id = row.node_id) {
   const cluster = clusterOf(row);
-  const name = id === row.node_id ? row.node_name : id === row.from_node_id && row.from_node_name;
+  const named = id === row.node_id ? row.node_name : id === row.from_node_id && row.from_node_name;
+  const name = named || live.nodes[`${row.cluster_id ?? 0}/${id}`]?.node_name;
   return id && link(`nodes/${id}`, { cluster }, `datanode ${id}`, cluster && ` of cluster ${cluster}`, name && ` (${name})`);
 }
 
