@@ -113,7 +113,8 @@ pub fn describe_port_probe(value: &str) -> Option<PortProbe> {
     let (meaning, advice) = match value {
         "unknown" => ("The leader has not reached the port yet.", None),
         "fencing_off" => (
-            "Fencing mode is off, so a failover waits for the lease unless a supervisor reports the exit.",
+            "Fencing mode does not apply to the datanode's storage, so a failover waits for the lease unless a \
+             supervisor reports the exit.",
             Some("`metactl fencing show` shows whether fencing mode can be switched on."),
         ),
         "responding" => (

@@ -189,7 +189,7 @@ impl FleetMonitor {
         }
         let record = |pool: &PoolKey, mut event: StoredEvent| {
             if !pool.storage().is_empty() {
-                event.why += &format!(" (storage {})", pool.storage());
+                event.why = format!("{} (storage {})", event.why, pool.storage()).trim_start().to_owned();
             }
             cx.leader.record_event(StoredEvent { cluster_id: pool.cluster().0, ..event });
         };
