@@ -83,6 +83,8 @@ async fn a_missing_or_misplaced_keyspace_is_reported_only_to_its_team() {
     for line in ["node list", "region list", "events"] {
         site.shows(line, "shop@web-1").await;
     }
+    let console = site.cluster.replicas[0].http_addr();
+    responds(&console, "/api/v1/overview?snapshot=true", 200, r#""node_name":"shop@web-1""#).await;
 }
 
 /// Erases etcd, and recovers. With `restarts`, the replica and the sidecar restart first, and fill the empty etcd.
