@@ -16,6 +16,7 @@ pub mod followers;
 pub mod migration;
 pub mod model;
 pub mod mutation;
+pub mod overload;
 pub mod ranges;
 pub mod region;
 pub mod requests;

@@ -11,6 +11,7 @@ use crate::exemptions::{self, Exemptions};
 use crate::fencing::{self, Fencing, Reads};
 use crate::followers::{self, Followers};
 use crate::migration::{self, Migrations};
+use crate::overload::{self, Overloads};
 use crate::ranges::{self, Ranges};
 use crate::region::{self, Happens, Region};
 use crate::requests::{self, Requests};
@@ -58,6 +59,8 @@ pub enum Within {
     Copies(copies::Bounds),
     /// Exemptions from fencing mode.
     Exemptions(exemptions::Bounds),
+    /// Leadership under overload.
+    Overload(overload::Bounds),
 }
 
 const NOTHING: Happens = Happens { deaths: false, stops: false, resigns: false, late_requests: false };
@@ -216,11 +219,15 @@ pub const COPIED: Scope =
 pub const EXEMPTED: Scope =
     Scope { name: "exempted", most: None, within: Within::Exemptions(exemptions::Bounds { epochs: 4 }) };
 
+/// Some replicas are starved, or the fleet is too large for all of them.
+pub const OVERLOADED: Scope =
+    Scope { name: "overloaded", most: None, within: Within::Overload(overload::Bounds { ticks: 20 }) };
+
 /// The scopes that `make model` searches without a mutation.
-pub const SCOPES: [Scope; 32] = [
+pub const SCOPES: [Scope; 33] = [
     TERMS, MOVES, RESIGNS, RESTARTS, DEATHS, HEIRS, STOPS, LATE, DEPOSED, OVERTAKEN, LEAVES, UNPROVED,
     RIVALS, MIGRATES, HANDED, SETS, LANE, FENCING, FOLLOWED, LEASED, SETTLED, COMPARED, SPLITS, MERGES,
-    PARTED, JOINED, TAILED, CHURNED, REPLICATED, REWOUND, COPIED, EXEMPTED,
+    PARTED, JOINED, TAILED, CHURNED, REPLICATED, REWOUND, COPIED, EXEMPTED, OVERLOADED,
 ];
 
 /// A deliberate bug that a search must detect.
@@ -294,6 +301,9 @@ impl Mutation {
                 _ => SETS,
             },
             Mutation::WithoutSafeguard(Safeguard::DigestMatchesRoutes) => SETS,
+            Mutation::WithoutSafeguard(
+                Safeguard::SlowLeaderGetsTime | Safeguard::SuccessorIsPrompt | Safeguard::HandOverIsTriedOnce,
+            ) => OVERLOADED,
             Mutation::WithoutSafeguard(_) => EXEMPTED,
             Mutation::With(slip) => scope_of_slip(slip),
         }
@@ -426,5 +436,6 @@ fn search_in(scope: Scope, without: Option<Rule>, slip: Option<Slip>, effort: Ef
         Within::Serials(bounds) => search(Serials { bounds, slip }, without, effort),
         Within::Copies(bounds) => search(Copies { bounds, slip }, without, effort),
         Within::Exemptions(bounds) => search(Exemptions { bounds, slip }, without, effort),
+        Within::Overload(bounds) => search(Overloads { bounds, slip }, without, effort),
     }
 }

@@ -28,7 +28,8 @@ mod sampled {
 
     use metasrv_core_proof::guard::Rule;
     use metasrv_proof::mutation::{
-        COMPARED, COPIED, EXEMPTED, HANDED, LEASED, Mutation, REPLICATED, SETTLED, STOPS, TAILED, exhaust,
+        COMPARED, COPIED, EXEMPTED, HANDED, LEASED, Mutation, OVERLOADED, REPLICATED, SETTLED, STOPS, TAILED,
+        exhaust,
     };
     use metasrv_proof::ranges::{self, Ranges};
     use metasrv_proof::region::{Bounds, Happens, Region};
@@ -125,6 +126,17 @@ mod sampled {
             let invariant = mutation.search().broken.map(|broken| broken.invariant);
             assert_eq!(invariant, Some("NoStaleWrite"), "{}", mutation.name());
         }
+    }
+
+    /// Goal: an overload causes at most one change of leader, and each rule prevents another failure.
+    #[test]
+    fn each_rule_of_overload_is_needed() {
+        let _alone = alone();
+        let outcome = exhaust(OVERLOADED, 2);
+        assert_eq!((outcome.broken, outcome.unseen), (None, Vec::new()));
+        let mutations = Mutation::all().filter(|mutation| mutation.scope() == OVERLOADED);
+        let broken: Vec<_> = mutations.filter_map(|it| Some(it.search().broken?.invariant)).collect();
+        assert_eq!(broken, ["SlowLeaderStays", "SuccessorDoesBetter", "NoChain"]);
     }
 
     /// Goal: the searches can detect bugs. Method: a sample of the mutations, each of which must violate an invariant.

@@ -16,14 +16,14 @@
 //! | no UDP renewals, and no reply to a probe on the stream ([`crate::udp_renewal`]) | [`Health::Suspect`] |
 //! | one full lease | [`Health::Lost`] |
 //!
-//! A stalled leader receives no heartbeats either. Silence is therefore measured by a [`SilenceClock`], which
-//! pauses while the control loop is stalled (`DeafnessIsNoSilence`). A lost node only triggers failover
-//! planning: [`crate::failover`] decides when reassigning a region is safe.
+//! A leader that is stalled, or behind its input, misses heartbeats that were sent. Silence is therefore measured by a
+//! [`SilenceClock`], which pauses in both cases (`DeafnessIsNoSilence`, `BacklogIsNoSilence`). A lost node only triggers
+//! failover planning: [`crate::failover`] decides when reassigning a region is safe.
 
 use std::time::Duration;
 
-use crate::guard::Rule;
 use crate::guard::switch::carried;
+use crate::guard::{Rule, Safeguard};
 use crate::time::BootTime;
 use crate::udp_renewal::{DatagramTimer, SilenceAction};
 
@@ -58,8 +58,8 @@ const OVERDUE_DIVISOR: u32 = 8;
 
 /// The clock that measures the silence of nodes.
 ///
-/// The clock starts with the leader's term. It pauses while the control loop is stalled, because no heartbeat
-/// can be processed during a stall.
+/// The clock starts with the leader's term. It pauses while the control loop is stalled or the leader is behind,
+/// because heartbeats may then be waiting.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SilenceClock {
     /// Length of a region lease. A node that is silent for this duration is lost.
@@ -70,14 +70,16 @@ pub struct SilenceClock {
     last_tick: BootTime,
     /// Time counted up to the last tick, excluding stalls.
     elapsed: Duration,
+    /// The first of the consecutive ticks at which the leader was behind.
+    behind_since: Option<BootTime>,
 }
 
-/// A stall of the control loop: the gap between two ticks exceeded the allowed bound.
+/// A stall of the leader: the gap between two ticks of its control loop exceeded the allowed bound, or it was behind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Stall {
     /// Time of the tick that ended the stall.
     pub ended_at: BootTime,
-    /// Amount by which the gap between the ticks exceeded the bound.
+    /// Amount by which the gap between the ticks exceeded the bound, or the time for which the leader was behind.
     pub late: Duration,
 }
 
@@ -88,13 +90,22 @@ impl SilenceClock {
     /// loop that does not count as a stall.
     pub fn new(lease: Duration, bound: Duration, now: BootTime) -> SilenceClock {
         let listened = carried(Rule::SilenceOfThisTerm, Duration::ZERO, || lease);
-        SilenceClock { lease, bound, began: now, last_tick: now, elapsed: listened }
+        SilenceClock { lease, bound, began: now, last_tick: now, elapsed: listened, behind_since: None }
     }
 
     /// Records a tick of the control loop. Returns the stall if the tick came too late.
     pub fn tick(&mut self, now: BootTime) -> Option<Stall> {
+        self.tick_with_backlog(false, now)
+    }
+
+    /// Like [`SilenceClock::tick`]. If the leader `is_behind` its input, the time until the next tick is a stall too.
+    #[doc(hidden)]
+    pub fn tick_with_backlog(&mut self, is_behind: bool, now: BootTime) -> Option<Stall> {
         let late = now.since(self.last_tick).saturating_sub(self.bound);
+        let late = self.behind_since.map_or(late, |since| now.since(since));
         self.elapsed = self.elapsed(now);
+        self.behind_since = (is_behind && Safeguard::BacklogIsNoSilence.is_enabled())
+            .then(|| self.behind_since.unwrap_or(now));
         self.last_tick = self.last_tick.max(now);
         (late > Duration::ZERO).then_some(Stall { ended_at: now, late })
     }
@@ -104,8 +115,11 @@ impl SilenceClock {
         self.tick(now)
     }
 
-    /// Returns the time elapsed in this term, excluding stalls of the control loop.
+    /// Returns the time elapsed in this term, excluding stalls.
     pub fn elapsed(&self, now: BootTime) -> Duration {
+        if self.behind_since.is_some() {
+            return self.elapsed;
+        }
         let passed = now.since(self.last_tick);
         let heard = carried(Rule::DeafnessIsNoSilence, passed.min(self.bound), || passed);
         self.elapsed.saturating_add(heard)

@@ -2,7 +2,7 @@
 //!
 //! If many nodes appear dead at once, the leader or its network is the more likely fault, and moving all
 //! their regions is worse than waiting. The brake engages when too many nodes are silent, after a stall of
-//! the control loop, or on an operator's command. It releases after few nodes have been silent for a while,
+//! the leader, or on an operator's command. It releases after few nodes have been silent for a while,
 //! or on command. The brake affects only availability: [`crate::failover`] decides when a failover is safe.
 //!
 //! | first matching condition | decision |
@@ -11,7 +11,7 @@
 //! | an operator's resume is in effect | proceed, ignoring the rows below |
 //! | the share of silent nodes exceeds the limit | pause: [`PauseReason::TooManySilent`] |
 //! | that share has dropped again, but only recently | pause: [`PauseReason::CalmingDown`] |
-//! | the control loop stalled recently | proceed only for nodes proved dead: [`PauseReason::Stalled`] |
+//! | the leader stalled, or was behind its input, recently | proceed only for nodes proved dead: [`PauseReason::Stalled`] |
 //! | otherwise | proceed, up to the concurrency limit |
 
 use std::fmt;
@@ -157,7 +157,7 @@ pub enum PauseReason {
         /// The explanation that the operator gave for the pause.
         reason: String,
     },
-    /// The leader's control loop stalled, so missing heartbeats are not evidence of a failure.
+    /// The leader stalled or was behind its input, so missing heartbeats are not evidence of a failure.
     Stalled {
         /// Length of the control loop's stall.
         late: Duration,

@@ -156,6 +156,9 @@ rules! {
         UsedStorageIsNotExempted = "a storage that is in use in fencing mode admits no datanode that does not fence",
         ExemptionEndsIfAllFence = "a storage's exemption from fencing mode ends only if all its datanodes fence",
         ExemptionBarsOlder = "an exemption from fencing mode is stored in a format with which older versions refuse to lead",
+        SlowLeaderGetsTime = "a standby waits longer for a leader that has reported a lag",
+        SuccessorIsPrompt = "an overloaded leader hands over only to a standby without lag",
+        HandOverIsTriedOnce = "a leader does not hand over if its predecessor was overloaded too",
     }
     /// Rules whose removal the simulator detects.
     SIMULATION {
@@ -167,6 +170,9 @@ rules! {
         SiblingsMustWork = "a region's back-off grows only if most other regions of its pool work",
         FailingWorkerIsRelieved = "a sidecar whose calls fail while another's succeed loses its regions and its readiness",
         NewWorkerIsTried = "a new worker is ready only after a work call has succeeded, if other workers succeed",
+        BacklogIsNoSilence = "time during which the leader is behind its input does not count as a datanode's silence",
+        ProgressIsProof = "a replica that works through a backlog keeps its election lease, although its self-checks are late",
+        RelistWaitsForCalm = "a leader that steps down in an overload lists the store only after the overload",
     }
     /// Rules whose removal ordinary tests detect.
     TESTS {
@@ -195,6 +201,9 @@ rules! {
         LostKeyspaceReturns = "a sidecar creates its keyspace again after a recovery or a restore has lost it",
         DroppedKeyspaceStays = "a running sidecar does not create a keyspace again that an operator has dropped",
         RenewalEndsNoWrite = "renewing the guard of a blocked call does not count as the end of a write",
+        BacklogSlowsPace = "a leader that stays behind its input sheds routine work",
+        LateProbeIsNoEvidence = "a port probe that times out counts only if the leader kept up meanwhile",
+        ReturnRevokesStrikes = "a process that was declared lost, and is alive, gives no region a strike",
     }
     /// Rules that the interruption test checks on a real storage.
     INTERRUPTIONS {

@@ -260,6 +260,8 @@ cause_codes! {
     Quarantined = "quarantined";
     /// Faults have followed each other for too long, and some writers are still not confirmed.
     NotRecovered = "not_recovered";
+    /// The leader is so far behind its heartbeats that leases may expire.
+    LeaderOverloaded = "leader_overloaded";
 }
 
 // Names in released versions.

@@ -8,7 +8,7 @@
 //! | --- | --- | --- |
 //! | up to 250 datanodes | all | 100 ms |
 //! | fencing mode, up to 1,000, 2,000 or 3,000 datanodes with regions | those with regions | 100, 200 or 300 ms |
-//! | any other | none | |
+//! | any other, or the leader [sheds](crate::overload) | none | |
 //!
 //! A longer interval would detect silence no sooner than the heartbeats do. The pace slows down only when
 //! the fleet is a tenth above a limit, so one datanode that joins and leaves changes nothing.

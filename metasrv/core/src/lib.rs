@@ -38,6 +38,8 @@ pub mod node_regions;
 pub mod older_leases;
 pub mod opening;
 pub mod out_of_space;
+#[doc(hidden)]
+pub mod overload;
 pub mod pacing;
 pub mod placement;
 #[doc(hidden)]

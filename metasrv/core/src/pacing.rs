@@ -7,9 +7,12 @@
 //!
 //! The interval is capped at two fifths of a region lease, so that one of the two heartbeats within a lease
 //! may be late. A larger fleet needs a longer lease, or a second installation.
+//!
+//! A leader that [sheds](crate::overload) is evidently too small for its fleet, and counts as sized for 25 nodes.
 
 use std::time::Duration;
 
+use crate::suspicion::BASE_SILENCE_TIMEOUT;
 use crate::timing::Timing;
 
 /// Number of steps into which the configured heartbeat interval is divided for scaling.
@@ -17,6 +20,31 @@ const STEPS_PER_INTERVAL: usize = 4;
 
 /// Maximum heartbeat interval, in percent of a region lease.
 const MAX_INTERVAL_PERCENT: u32 = 40;
+
+/// Number of nodes that keep the configured interval while the leader sheds. Fewer heartbeats would save nothing.
+const SHEDDING_FULL_RATE_NODES: usize = 25;
+
+/// Number of nodes from which their queries of the standbys, after one late response each, can overload the replicas.
+const CROWD: usize = 500;
+
+/// Returns for how long `nodes` nodes should wait for a response before they query the standbys. Zero leaves that to them.
+#[doc(hidden)]
+pub fn response_deadline(nodes: usize, is_shedding: bool, interval: Duration) -> Duration {
+    if is_shedding && nodes > SHEDDING_FULL_RATE_NODES {
+        interval.max(BASE_SILENCE_TIMEOUT)
+    } else if nodes >= CROWD {
+        // No standby deposes a leader sooner.
+        BASE_SILENCE_TIMEOUT
+    } else {
+        Duration::ZERO
+    }
+}
+
+/// Returns the settings from which a leader that sheds computes its heartbeat interval.
+#[doc(hidden)]
+pub fn while_shedding(timing: &Timing) -> Timing {
+    Timing { full_rate_nodes: timing.full_rate_nodes.min(SHEDDING_FULL_RATE_NODES), ..*timing }
+}
 
 /// Returns the heartbeat interval for a fleet of `nodes` nodes that currently uses the interval `present`.
 pub fn interval(timing: &Timing, nodes: usize, present: Duration) -> Duration {

@@ -5,7 +5,8 @@
 //!
 //! When a process dies, each region that it was loading, or had loaded within [`PROOF_TIME`], gets a *strike*. A
 //! region that survives that time on any process loses all its strikes. A region of a process with little data needs
-//! only [`SMALL_PROOF_TIME`]. A completed migration clears the strikes too.
+//! only [`SMALL_PROOF_TIME`]. A completed migration clears the strikes too. A process that was only
+//! declared lost takes its strikes back when it returns.
 //!
 //! | strikes | consequence |
 //! | --- | --- |
@@ -36,7 +37,7 @@ use std::time::Duration;
 pub use failures::{FailureRecord, Failures};
 
 use crate::guard::Safeguard;
-use crate::id::NodeKey;
+use crate::id::{Incarnation, NodeKey};
 use crate::time::BootTime;
 
 /// Time for which a process must survive a region that it has loaded. The kernel or a watchdog may end a process
@@ -84,6 +85,8 @@ const MAX_RECORDS: usize = 10_000;
 pub struct Victim {
     /// The datanode of the process.
     pub node: NodeKey,
+    /// The process, if it is known.
+    pub process: Option<Incarnation>,
     /// The last reported size of all its regions, which may lack those that it has just loaded. 0 if unknown.
     pub bytes: u64,
     /// The latest time at which the process is known to have run.
@@ -97,7 +100,14 @@ pub struct Victim {
 impl Victim {
     /// Creates the description of a process about which nothing more is known.
     pub fn new(node: NodeKey) -> Victim {
-        Victim { node, bytes: 0, alive_at: BootTime::ZERO, pool: 0, working_regions: usize::MAX }
+        Victim {
+            node,
+            process: None,
+            bytes: 0,
+            alive_at: BootTime::ZERO,
+            pool: 0,
+            working_regions: usize::MAX,
+        }
     }
 }
 
@@ -204,6 +214,8 @@ pub struct CrashRecord {
     pool: u64,
     /// Whether a sibling was held for a crash without this region.
     may_share_cause: bool,
+    /// The processes that died last with the region, newest first.
+    victims: [Option<(NodeKey, Incarnation)>; 3],
 }
 
 impl CrashRecord {
@@ -230,6 +242,7 @@ impl CrashRecord {
             pool,
             may_share_cause: false,
             is_inherited: false,
+            victims: [None; 3],
         }
     }
 
@@ -372,6 +385,7 @@ impl<K: Copy + Ord> Crashes<K> {
                 continue;
             }
             *record = CrashRecord {
+                victims: [victim.process.map(|it| (victim.node, it)), record.victims[0], record.victims[1]],
                 is_small,
                 was_sole_suspect: is_sole_suspect,
                 is_excused: record.is_excused,
@@ -420,6 +434,22 @@ impl<K: Copy + Ord> Crashes<K> {
         record.excuses = record.excuses.saturating_add(u32::from(is_excused));
         record.hold(if is_excused { 1 } else { level }, now);
         Some(key)
+    }
+
+    /// Takes back the death of a process that has turned out to be alive. A region that is then no suspect stops waiting.
+    pub fn revoke_death(&mut self, node: NodeKey, process: Incarnation) {
+        for record in self.records.values_mut().filter(|_| Safeguard::ReturnRevokesStrikes.is_enabled()) {
+            if record.victims.iter_mut().any(|victim| victim.take_if(|it| *it == (node, process)).is_some()) {
+                record.strikes = record.strikes.saturating_sub(1);
+                if record.strikes < SUSPECT_STRIKES {
+                    record.level = 0;
+                    record.phase = match record.phase {
+                        Phase::Held { .. } => Phase::Queued,
+                        phase => phase,
+                    };
+                }
+            }
+        }
     }
 
     /// Gives a watched region its first strike, because a second process with the region has died at the same time.

@@ -7,8 +7,10 @@
 //! Deposing is always safe: the store rejects the old leader's writes, and no region is reassigned before its
 //! leases expire. This module therefore affects only availability, and must avoid flapping:
 //!
-//! - A replica whose probes of itself fail does not vote. Its own machine is slow, or a rush of nodes is
-//!   overloading all replicas.
+//! - A replica does not vote while its probes of itself fail, or while it is [behind](crate::overload). Its own
+//!   machine is slow, or a rush of nodes is overloading all replicas.
+//! - A busy leader replies late. The timeout therefore grows with the lag in its last reply, or with the standby's own.
+//!   A new leader is expected to have its predecessor's lag until it replies.
 //! - A bad link between two replicas would depose one leader after another. The timeout therefore doubles
 //!   with each leader that is deposed within [`STABLE_TERM_DURATION`] of its start. It is capped at the
 //!   election TTL, after which etcd removes the leader anyway.
@@ -16,7 +18,9 @@
 use std::time::Duration;
 
 use crate::backoff::Backoff;
+use crate::guard::Safeguard;
 use crate::id::Term;
+use crate::overload::{BEHIND, PROMPT};
 use crate::time::BootTime;
 
 /// Initial time without a successful probe after which a standby suspects the leader.
@@ -28,6 +32,10 @@ pub const SELF_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time for which a leader must have answered probes to reset the silence timeout to its initial value.
 pub const STABLE_TERM_DURATION: Duration = Duration::from_secs(60);
 
+/// Number of lags for which a standby waits in addition. A probe passes the leader's queue several times.
+#[doc(hidden)]
+pub const LAGS_PER_REPLY: u32 = 4;
+
 /// One standby's record of the leader's replies to its probes.
 #[derive(Debug)]
 pub struct Suspicion {
@@ -38,6 +46,9 @@ pub struct Suspicion {
     heard: BootTime,
     /// Number of leaders suspected since the last stable term.
     suspected: u32,
+    /// The lag in the last reply of any leader.
+    leader_lag: Duration,
+    own_lag: Duration,
 }
 
 /// A replica's vote on whether to depose the leader of a term.
@@ -61,6 +72,8 @@ impl Suspicion {
             began: BootTime::ZERO,
             heard: BootTime::ZERO,
             suspected: 0,
+            leader_lag: Duration::ZERO,
+            own_lag: Duration::ZERO,
         }
     }
 
@@ -87,9 +100,20 @@ impl Suspicion {
         }
     }
 
+    /// Records the peak lag that the leader has last reported, and that of this replica.
+    #[doc(hidden)]
+    pub fn set_lags(&mut self, leader_lag: Duration, own_lag: Duration) {
+        (self.leader_lag, self.own_lag) = (leader_lag, own_lag);
+    }
+
     /// Returns how long the leader may currently be silent before it is suspected.
     pub fn silence_timeout(&self) -> Duration {
-        Backoff::new(BASE_SILENCE_TIMEOUT, self.max_timeout).delay(self.suspected)
+        let timeout = Backoff::new(BASE_SILENCE_TIMEOUT, self.max_timeout).delay(self.suspected);
+        let lag = self.leader_lag.max(self.own_lag);
+        if lag < PROMPT || !Safeguard::SlowLeaderGetsTime.is_enabled() {
+            return timeout;
+        }
+        timeout.saturating_add(lag.saturating_mul(LAGS_PER_REPLY))
     }
 
     #[doc(hidden)]
@@ -101,7 +125,7 @@ impl Suspicion {
     /// answered its own probe.
     pub fn opinion(&self, term: Term, now: BootTime, oneself: Option<BootTime>) -> Opinion {
         let silence = if self.term == Term(0) { Duration::ZERO } else { now.since(self.heard) };
-        let hears = oneself.is_some_and(|at| now.since(at) < SELF_PROBE_TIMEOUT);
+        let hears = oneself.is_some_and(|at| now.since(at) < SELF_PROBE_TIMEOUT) && self.own_lag < BEHIND;
         let suspects =
             hears && term == self.term && self.term != Term(0) && silence >= self.silence_timeout();
         Opinion { term: self.term, silence, suspects }

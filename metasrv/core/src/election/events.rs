@@ -54,7 +54,7 @@ pub enum Event {
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Vitals {
     /// Time of the last reply to a probe heartbeat sent through this replica's own listener. While the
-    /// replica leads, only a reply given as leader counts.
+    /// replica leads, only a reply given as leader counts. Under a backlog, progress through it counts too.
     pub proved_at: Option<BootTime>,
     /// Whether other candidates are in the election queue. `None` if the queue has not been read yet.
     pub rivals: Option<bool>,
