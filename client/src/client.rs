@@ -13,6 +13,7 @@ use crate::config::{ConfigError, MetaClientConfig};
 use crate::error::ClientError;
 use crate::inspection::InspectionClient;
 use crate::keyspaces::KeyspacesClient;
+use crate::lag::ObservedLag;
 use crate::operations::OperationsClient;
 
 /// The address and term of a metasrv leader.
@@ -41,6 +42,7 @@ struct Inner {
     member_id: AtomicU64,
     lower_terms_refused: AtomicU64,
     suspicions: AtomicU64,
+    lag: ObservedLag,
 }
 
 /// The state of leader discovery, learned from the replicas' responses.
@@ -99,6 +101,7 @@ impl MetaClient {
             member_id,
             lower_terms_refused: AtomicU64::new(0),
             suspicions: AtomicU64::new(0),
+            lag: ObservedLag::default(),
         };
         Ok(MetaClient { inner: Arc::new(inner) })
     }
@@ -106,6 +109,17 @@ impl MetaClient {
     /// Returns the configuration that the client was created with.
     pub fn config(&self) -> &MetaClientConfig {
         &self.inner.config
+    }
+
+    /// Returns whether the replicas are slow or serve a large fleet, so that optional requests should be left out.
+    #[doc(hidden)]
+    pub fn are_replicas_busy(&self) -> bool {
+        self.inner.lag.is_busy()
+    }
+
+    /// Returns the lag of recent heartbeats, by which this client lengthens its timeouts.
+    pub(crate) fn lag(&self) -> &ObservedLag {
+        &self.inner.lag
     }
 
     /// Returns the addresses of the configured replicas as `host:port`, without duplicates.

@@ -30,7 +30,7 @@ pub struct MetaClientConfig {
     pub tls: Option<ClientTls>,
     /// Timeouts for connecting, leader discovery, heartbeats and admin calls.
     pub timeouts: Timeouts,
-    /// HTTP/2 keep-alive settings, which detect dead connections.
+    /// HTTP/2 keep-alive settings, which detect dead connections. The default for a datanode is 5 s and 5 s.
     pub keep_alive: KeepAlive,
     /// During leader discovery, the time to wait for one replica before also querying the next. Default: 50
     /// ms.
@@ -61,7 +61,7 @@ impl MetaClientConfig {
             installation: 0,
             tls: None,
             timeouts: Timeouts::default(),
-            keep_alive: KeepAlive::default(),
+            keep_alive: if role == Role::Datanode { DATANODE_KEEP_ALIVE } else { KeepAlive::default() },
             stagger: Duration::from_millis(50),
             back_off: BackOff::default(),
             max_message_bytes: 16 << 20,
@@ -128,7 +128,8 @@ pub struct Timeouts {
     ///
     /// A leader that misses this deadline is suspected: its stream stays in use, while the client polls the
     /// other replicas for a leader with a higher term. The value is capped at half the heartbeat interval. It
-    /// should exceed the round-trip time to the farthest replica.
+    /// should exceed the round-trip time to the farthest replica. It grows while responses are slow, and the leader of
+    /// a large fleet raises it to 1 s.
     pub response: Duration,
     /// Timeout for queueing one heartbeat request, which blocks only if the peer has stopped reading.
     /// Default: 1 s.
@@ -167,6 +168,11 @@ pub struct KeepAlive {
     /// Time to wait for the reply to a ping before closing the connection. Default: 1 s.
     pub timeout: Duration,
 }
+
+/// A datanode's heartbeats detect a silent leader sooner. Pings would add to the load of a leader that has lengthened the
+/// heartbeat interval, and their timeouts would close its connections.
+const DATANODE_KEEP_ALIVE: KeepAlive =
+    KeepAlive { interval: Duration::from_secs(5), timeout: Duration::from_secs(5) };
 
 impl Default for KeepAlive {
     /// Returns settings that detect a silent peer within 2.5 s. That is half of a default region lease, which

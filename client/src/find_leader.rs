@@ -35,6 +35,9 @@ use crate::error::{ClientError, group_by_reason};
 const LEADER_POLL_BACKOFF: BackOff =
     BackOff { first: Duration::from_millis(300), most: Duration::from_millis(500) };
 
+/// Number of consecutive long polls of one replica while the replicas are busy.
+const LONG_POLLS_PER_REPLICA: usize = 3;
+
 /// Multiplier for the delay between queries after a leader has failed. The first replica holds the query
 /// until it knows the new leader, which takes longer than one stagger under the load of a thousand nodes.
 /// Querying more replicas would only add needless connections to that load.
@@ -62,7 +65,8 @@ impl MetaClient {
     /// another.
     ///
     /// A round takes at most the `ask` timeout plus a stagger delay for each further replica. If the previous
-    /// round found no leader, it takes at most the `ask` timeout per replica.
+    /// round found no leader, it takes at most the `ask` timeout per replica. So it does while heartbeats are slow, which
+    /// also lengthens that timeout by up to 4 s.
     ///
     /// # Errors
     /// [`ClientError::NoLeader`] or [`ClientError::NobodyReachable`].
@@ -103,7 +107,7 @@ impl MetaClient {
     /// Waits until a leader other than `present` is found, and caches it. Polling starts only after the
     /// response deadline, to give `present` time to respond.
     pub(crate) async fn wait_for_other_leader(&self, present: &Leader) -> Leader {
-        tokio::time::sleep(self.config().timeouts.response).await;
+        tokio::time::sleep(self.lag().deadline(self.config().timeouts.response)).await;
         self.poll_other_replicas(present, |found| found != present).await
     }
 
@@ -116,23 +120,40 @@ impl MetaClient {
 
     /// Polls the replicas other than `present` until one names a leader that satisfies `wanted`.
     async fn poll_other_replicas(&self, present: &Leader, wanted: impl Fn(&Leader) -> bool) -> Leader {
-        let mut waits = LEADER_POLL_BACKOFF.start();
+        let (mut waits, mut polls) = (LEADER_POLL_BACKOFF.start(), 0);
         let mut others: Vec<String> =
             self.peers().iter().filter(|peer| **peer != present.addr).cloned().collect();
         if others.is_empty() {
             others = self.peers().to_vec();
         }
+        others.sort_by_key(|peer| !self.channels().contains(peer));
         loop {
-            // A round lasts until all replicas have responded. The timeout keeps a second hung replica from
-            // blocking it.
-            let round = self.run_discovery_round(others.clone(), Some(present.clone()));
-            if let Ok(Ok(found)) = tokio::time::timeout(self.config().timeouts.response, round).await
-                && wanted(&found)
-            {
+            // Busy replicas get long polls on the open connection. The others are tried too, because that replica may be
+            // cut off from the store.
+            let (began, is_busy) = (Instant::now(), self.lag().is_busy());
+            let found = if is_busy {
+                let peer = others[polls / LONG_POLLS_PER_REPLICA % others.len()].clone();
+                match self.query_with_timeout(peer, present.term).await.1 {
+                    DiscoveryReply::Leader(leader) => {
+                        polls += 1;
+                        Some(leader)
+                    }
+                    _ => {
+                        polls = (polls + 1).next_multiple_of(LONG_POLLS_PER_REPLICA);
+                        None
+                    }
+                }
+            } else {
+                // A round lasts until all replicas have responded. The timeout keeps a second hung replica from
+                // blocking it.
+                let round = self.run_discovery_round(others.clone(), Some(present.clone()));
+                tokio::time::timeout(self.config().timeouts.response, round).await.ok().and_then(Result::ok)
+            };
+            if let Some(found) = found.filter(&wanted) {
                 self.set_leader(found.clone());
                 return found;
             }
-            waits.wait().await;
+            waits.wait_since(if is_busy { began } else { Instant::now() }).await;
         }
     }
 
@@ -152,7 +173,7 @@ impl MetaClient {
         // After a leader failure, prefer replicas that are already connected, to avoid a connection storm.
         // Otherwise keep the order random, or a client could stick to a lagging replica forever.
         peers.sort_by_key(|peer| avoided.is_none() || !self.channels().contains(peer));
-        let (limits, stagger) = (self.config().timeouts, self.config().stagger);
+        let stagger = self.config().stagger;
         let has_failed = |peer: &String| failed.as_ref() == Some(peer);
         let ask = |peer: String| {
             let is_failed = has_failed(&peer);
@@ -166,7 +187,8 @@ impl MetaClient {
         // The delay before the next replica is queried. If the last round found no leader, one long poll at a
         // time is enough, because every replica learns of a new leader at once.
         let head_start = match (self.is_leaderless(), &failed) {
-            (true, _) => limits.ask,
+            (true, _) => self.ask_timeout(),
+            (false, Some(_)) if !self.lag().allowance().is_zero() => self.ask_timeout(),
             (false, Some(_)) => stagger * FAILED_LEADER_STAGGER_FACTOR,
             (false, None) => stagger,
         };
@@ -197,8 +219,12 @@ impl MetaClient {
         }
     }
 
+    fn ask_timeout(&self) -> Duration {
+        self.config().timeouts.ask + self.lag().allowance()
+    }
+
     async fn query_with_timeout(&self, peer: String, failed_term: u64) -> (String, DiscoveryReply) {
-        let limit = self.config().timeouts.ask;
+        let limit = self.ask_timeout();
         let answer = match tokio::time::timeout(limit, self.query_replica(&peer, failed_term)).await {
             Ok(answer) => answer,
             Err(_) => {
@@ -225,8 +251,8 @@ impl MetaClient {
             Ok(lent) => lent,
             Err(error) => return DiscoveryReply::Unreachable(error.to_string()),
         };
-        let wait_ms = u64::try_from(self.config().timeouts.ask.mul_f64(LONG_POLL_FRACTION).as_millis())
-            .unwrap_or(u64::MAX);
+        let wait_ms =
+            u64::try_from(self.ask_timeout().mul_f64(LONG_POLL_FRACTION).as_millis()).unwrap_or(u64::MAX);
         let request = AskLeaderRequest { header: Some(self.request_header()), failed_term, wait_ms };
         match HeartbeatClient::new(lent.channel.clone()).ask_leader(request).await {
             Ok(response) => self.validate_reply(peer, response.into_inner()),

@@ -33,7 +33,8 @@ impl MetaClient {
     /// datanode SDK manage their streams themselves.
     ///
     /// # Errors
-    /// Fails within the `handshake` timeout, or earlier if another replica becomes leader. After a failure,
+    /// Fails within the `handshake` timeout, or earlier if another replica becomes leader. The timeout is up to 4 s
+    /// longer if earlier responses were slow or missing. After a failure,
     /// the next call follows the replica's redirect, or discovers the leader again.
     pub async fn heartbeat(
         &self,
@@ -70,11 +71,12 @@ impl MetaClient {
         lent: &PooledChannel,
         handshake: HeartbeatRequest,
     ) -> Result<(HeartbeatSender, HeartbeatStream), ClientError> {
-        let limit = self.config().timeouts.handshake;
+        let limit = self.config().timeouts.handshake + self.lag().allowance();
         let (sender, mut stream) =
             match tokio::time::timeout(limit, self.perform_handshake(leader, lent, handshake)).await {
                 Ok(opened) => opened?,
                 Err(_) => {
+                    self.lag().record_timeout();
                     let why = format!("no response to the handshake within {limit:?}");
                     return Err(ClientError::Transport { addr: leader.addr.clone(), why });
                 }
@@ -276,7 +278,14 @@ impl HeartbeatStream {
             }
         };
         self.client.check_header(addr, response.header.as_ref())?;
-        self.unanswered.record_response(&response);
+        if self.unanswered.record_response(&response)
+            && let Some(sent) = self.unanswered.accepted()
+        {
+            self.client.lag().record_response(sent.elapsed());
+        }
+        if let Some(config) = &response.heartbeat_config {
+            self.client.lag().set_deadline(config.response_deadline_ms);
+        }
         self.client.track_standby(&response);
         Ok(response)
     }

@@ -84,9 +84,13 @@ impl HeartbeatSchedule {
     }
 
     /// Switches to a new interval. The phase is randomized again, because all nodes receive the new interval
-    /// at about the same time.
+    /// at about the same time. The next heartbeat is at most one new interval after the previous one.
     pub fn change(&mut self, interval: Duration) {
-        *self = HeartbeatSchedule::new(interval);
+        let (mut changed, growth) =
+            (HeartbeatSchedule::new(interval), interval.saturating_sub(self.interval));
+        // The response with the interval may have been late, and the lease counts from its request.
+        changed.next = changed.next.min(self.next + growth);
+        *self = changed;
     }
 
     /// Returns how long to wait before opening the next stream. `accepted` is the send time of the latest

@@ -63,6 +63,7 @@ mod heartbeat_schedule;
 mod hot_regions;
 mod inspection;
 mod keyspaces;
+mod lag;
 mod operations;
 mod probe;
 mod process_end;

@@ -12,7 +12,7 @@
 //!
 //! The deadline can be short, because a suspicion costs only a few queries to mostly idle standbys. TCP would
 //! take minutes to detect a hung leader. HTTP/2 keep-alive may never detect it, because the connection can
-//! stay responsive.
+//! stay responsive. Both the deadline and the limit grow with the [lag](crate::lag) of earlier responses.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,6 +26,7 @@ use tracing::{debug, info};
 use crate::channels::PooledChannel;
 use crate::client::{Leader, MetaClient};
 use crate::error::ClientError;
+use crate::lag::ObservedLag;
 
 /// Minimum silence before a stream is closed, even with a short heartbeat interval. A new stream costs the
 /// leader more than a response does.
@@ -61,9 +62,10 @@ impl Suspicion {
     /// then cached that leader, and rejects further responses on this stream. Any other error means that the
     /// leader was silent for too long, and its connection has been evicted.
     pub async fn confirmed(&self, interval: Duration) -> ClientError {
-        let patience = SilenceTimeouts::new(self.client.config().timeouts.response, interval);
         loop {
             let sent = self.unanswered.wait_for_oldest().await;
+            let patience = SilenceTimeouts::new(self.client.config().timeouts.response, interval);
+            let patience = patience.lengthened(self.client.lag());
             sleep_until(sent + patience.deadline).await;
             if self.unanswered.oldest() != Some(sent) {
                 continue;
@@ -91,6 +93,7 @@ impl Suspicion {
                         limit = ?patience.limit,
                         "disconnecting from an unresponsive metasrv leader"
                     );
+                    self.client.lag().record_timeout();
                     let why = format!("the leader has not responded for {:.1?}", sent.elapsed());
                     let error = ClientError::Transport { addr: addr.clone(), why };
                     self.client.handle_stream_error(&error, &self.leader, &self.connection);
@@ -119,6 +122,11 @@ impl SilenceTimeouts {
     fn new(configured: Duration, interval: Duration) -> SilenceTimeouts {
         let limit = interval.saturating_mul(2).max(MIN_SILENCE_LIMIT);
         SilenceTimeouts { deadline: configured.min(interval / 2), limit }
+    }
+
+    fn lengthened(self, lag: &ObservedLag) -> SilenceTimeouts {
+        let limit = self.limit + lag.allowance() * 2;
+        SilenceTimeouts { deadline: lag.deadline(self.deadline).min(limit), limit }
     }
 }
 
@@ -156,8 +164,8 @@ impl UnansweredRequests {
         });
     }
 
-    /// Marks all requests up to the response's sequence number as answered.
-    pub(crate) fn record_response(&self, response: &HeartbeatResponse) {
+    /// Marks all requests up to the response's sequence number as answered. Returns whether there were any.
+    pub(crate) fn record_response(&self, response: &HeartbeatResponse) -> bool {
         let number = match response.sequence {
             // A peer that sends no sequence numbers responds once per request. Pushed messages are not
             // responses.
@@ -173,7 +181,7 @@ impl UnansweredRequests {
                 tally.accepted = Some(sent);
             }
             tally.waiting.len() != before
-        });
+        })
     }
 
     /// Returns the send time of the oldest unanswered request.

@@ -106,9 +106,11 @@ impl UdpRenewer {
             if missed == MISSES_BEFORE_FALLBACK && self.request.kind == Kind::Renewal && next >= may_fall_back
             {
                 // Fallback heartbeats are rate-limited, so that they do not add load to a leader that is too
-                // busy to answer datagrams.
+                // busy to answer datagrams. A leader that is known to be busy requests them itself.
                 may_fall_back = next + interval * RETRY_INTERVALS;
-                self.shared.keeper.report_now();
+                if !self.shared.client.are_replicas_busy() {
+                    self.shared.keeper.report_now();
+                }
             }
         }
         Ok(())

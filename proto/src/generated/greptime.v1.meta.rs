@@ -376,6 +376,9 @@ pub struct HeartbeatResponse {
     /// Whether `not_ready` also applies to a process that was ready before.
     #[prost(bool, tag = "113")]
     pub readiness_withdrawn: bool,
+    /// In response to a probe: the recent peak of the time for which a message waits in this replica.
+    #[prost(uint64, tag = "114")]
+    pub lag_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeartbeatConfig {
@@ -389,6 +392,10 @@ pub struct HeartbeatConfig {
     /// when the leader dies. Absent if there is no other replica.
     #[prost(message, optional, tag = "110")]
     pub standby: ::core::option::Option<Peer>,
+    /// Minimum time that a node waits for a response before it queries the standbys for another leader. The leader of
+    /// a large fleet sets it, because those queries cost more than the heartbeats. 0 leaves the time to the node.
+    #[prost(uint32, tag = "111")]
+    pub response_deadline_ms: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RegionLease {

@@ -6352,6 +6352,9 @@ pub struct SuspectsResponse {
     /// How long the watched leader has been silent.
     #[prost(uint64, tag = "3")]
     pub silent_ms: u64,
+    /// The recent peak of the time for which a message waits in this replica. Absent from an older version.
+    #[prost(uint64, optional, tag = "4")]
+    pub lag_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct YieldRequest {

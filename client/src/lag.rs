@@ -1,0 +1,85 @@
+//! Lengthens a node's timeouts while its heartbeats are slow, as TCP does with its retransmission timeout.
+//!
+//! Each timeout adds work: a query of the standbys, or a new connection and a handshake. With fixed timeouts, an overload
+//! of the leader or of the node's own machine would sustain itself.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use metasrv_core::overload::PROMPT;
+
+/// The lag that a first timeout indicates. It doubles with each further one.
+const TIMEOUT_LAG: Duration = Duration::from_millis(500);
+
+/// Maximum lag that counts. A lease does not survive a longer one.
+const MAX_LAG: Duration = Duration::from_secs(2);
+
+/// What a client knows about the speed of the leader's responses.
+#[derive(Default, Debug)]
+pub(crate) struct ObservedLag {
+    /// The recent round-trip time of heartbeats.
+    round_trip_ms: AtomicU64,
+    /// The minimum response deadline that a leader has last set.
+    deadline_ms: AtomicU64,
+}
+
+impl ObservedLag {
+    /// Records the minimum response deadline that the leader has set.
+    pub(crate) fn set_deadline(&self, ms: u32) {
+        self.deadline_ms.store(ms.into(), Ordering::Relaxed);
+    }
+
+    /// Returns the time after which a leader without a response is suspected, given the client's own deadline.
+    pub(crate) fn deadline(&self, own: Duration) -> Duration {
+        Duration::from_millis(self.deadline_ms.load(Ordering::Relaxed)).max(own + self.allowance())
+    }
+
+    /// Returns whether the replicas are busy, so that queries of them must be few.
+    pub(crate) fn is_busy(&self) -> bool {
+        !self.deadline(Duration::ZERO).is_zero()
+    }
+
+    /// Records the round-trip time of a heartbeat. A higher earlier value halves.
+    pub(crate) fn record_response(&self, round_trip: Duration) {
+        self.set(round_trip.max(self.get() / 2));
+    }
+
+    /// Records that a handshake or a stream was abandoned for lack of a response.
+    pub(crate) fn record_timeout(&self) {
+        self.set(TIMEOUT_LAG.max(self.get() * 2));
+    }
+
+    /// Returns the time to add to the timeout of one round trip. It is zero while responses are prompt.
+    pub(crate) fn allowance(&self) -> Duration {
+        self.get() * 2
+    }
+
+    fn get(&self) -> Duration {
+        Duration::from_millis(self.round_trip_ms.load(Ordering::Relaxed))
+    }
+
+    fn set(&self, lag: Duration) {
+        let lag = if lag < PROMPT { Duration::ZERO } else { lag.min(MAX_LAG) };
+        self.round_trip_ms.store(lag.as_millis().try_into().unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_allowance_doubles_with_timeouts_and_ends_with_prompt_responses() {
+        let lag = ObservedLag::default();
+        lag.record_response(Duration::from_millis(49));
+        assert_eq!(lag.allowance(), Duration::ZERO);
+        for seconds in [1, 2, 4, 4] {
+            lag.record_timeout();
+            assert_eq!(lag.allowance(), Duration::from_secs(seconds));
+        }
+        for millis in [2_000, 1_000, 500, 250, 124, 0] {
+            lag.record_response(Duration::from_millis(1));
+            assert_eq!(lag.allowance(), Duration::from_millis(millis));
+        }
+    }
+}
