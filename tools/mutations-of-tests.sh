@@ -122,6 +122,9 @@ try KeyspaceMustBeOwn metasrv-control fleet::applications
 try LostKeyspaceReturns datanode sidecar::keyspace
 try DroppedKeyspaceStays datanode sidecar::keyspace
 try RenewalEndsNoWrite datanode write_progress
+try BacklogSlowsPace metasrv-control fleet::overload::a_leader_that_is_behind_sheds
+try LateProbeIsNoEvidence metasrv-control fleet::overload::a_probe_that_times_out
+try ReturnRevokesStrikes metasrv-control fleet::overload::processes_that_return
 
 # The model or the simulation sees these rules too. The procedure runner's tests must notice them in the real control loop.
 for pair in UndoRaisesEpoch:faults SourceIsWaitedFor:faults GapIsWithheld:faults UnknownIsSettled:faults WritesCompareRevisions:undone; do

@@ -105,7 +105,7 @@ groups:
           description: 'If a datanode dies now, its regions stay without a writer. Run `metactl failover show`.'
           runbook_url: docs/runbook.md#metasrvfailoverspaused
       - alert: MetasrvConditionBad
-        expr: 'max by (job, namespace, cluster, env, installation, condition) (metasrv_conditions{condition!~"duplicate_replica_name|replica_too_old|storage_not_named|etcd_version|storage_changed|storage_copied|keyspace_spans_storages|no_successor|outside_zones|port_unreachable|node_impaired|writes_stuck|storage_down|fleet_uneven|balance_blocked|lease_bound_datanodes|sharding_fails|restore_unconfirmed|followers_missing|followers_unsupported|requests_fail|region_quarantined|etcd_member_down|etcd_growing|certificate_expires|name_lookup_slow|store_limits"}) > 0'
+        expr: 'max by (job, namespace, cluster, env, installation, condition) (metasrv_conditions{condition!~"duplicate_replica_name|replica_too_old|storage_not_named|etcd_version|storage_changed|storage_copied|keyspace_spans_storages|no_successor|outside_zones|port_unreachable|node_impaired|writes_stuck|storage_down|fleet_uneven|balance_blocked|lease_bound_datanodes|sharding_fails|restore_unconfirmed|followers_missing|followers_unsupported|requests_fail|region_quarantined|etcd_member_down|etcd_growing|certificate_expires|name_lookup_slow|store_limits|leader_overloaded"}) > 0'
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -128,6 +128,14 @@ groups:
           summary: 'The leader handles heartbeats slowly.'
           description: 'The 99th percentile is {{ $value }} s. Nodes suspect a leader after 0.3 s.'
           runbook_url: docs/runbook.md#metasrvheartbeatsslow
+      - alert: MetasrvLeaderSaturating
+        expr: 'max by (job, namespace, cluster, env, installation) ((avg_over_time(metasrv_busy_ratio[2m]) > 0.6 or avg_over_time(metasrv_lag_seconds[2m]) > 0.05 or metasrv_conditions{condition="leader_overloaded"} > 0) and ignoring (condition) metasrv_leader == 1)'
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The leader is short of CPU time.'
+          description: 'It is close to an overload, or in one. Failed datanodes are then noticed later.'
+          runbook_url: docs/runbook.md#metasrvleadersaturating
       - alert: MetasrvStoreOutOfSpace
         expr: 'max by (job, namespace, cluster, env, installation) (metasrv_store_out_of_space) == 1'
         for: 1m

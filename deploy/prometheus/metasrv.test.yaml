@@ -294,6 +294,31 @@ tests:
       - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
         eval_time: 11m
         exp_samples: [{labels: '{alertname="MetasrvHeartbeatsSlow"}', value: 1}]
+  - name: the leader is busy before it has a lag, and a slow standby does not count
+    interval: 15s
+    input_series:
+      - {series: 'metasrv_leader{job="metasrv",instance="a:3003"}', values: '1x600'}
+      - {series: 'metasrv_leader{job="metasrv",instance="b:3003"}', values: '0x600'}
+      - {series: 'metasrv_busy_ratio{job="metasrv",instance="a:3003"}', values: '0.5x40 0.7x40'}
+      - {series: 'metasrv_lag_seconds{job="metasrv",instance="a:3003"}', values: '0.01x80'}
+      - {series: 'metasrv_lag_seconds{job="metasrv",instance="b:3003"}', values: '0.3x80'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 10m
+        exp_samples: []
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 15m
+        exp_samples: [{labels: '{alertname="MetasrvLeaderSaturating"}', value: 1}]
+  - name: the leader keeps up only by shedding
+    interval: 15s
+    input_series:
+      - {series: 'metasrv_leader{job="metasrv",instance="a:3003"}', values: '1x600'}
+      - {series: 'metasrv_leader{job="metasrv",instance="b:3003"}', values: '0x600'}
+      - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="leader_overloaded"}', values: '1x40'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 3m
+        exp_samples: [{labels: '{alertname="MetasrvLeaderSaturating"}', value: 1}]
   - name: etcd is out of space
     interval: 15s
     input_series:

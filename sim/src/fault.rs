@@ -101,6 +101,8 @@ pub enum Action {
     BlockLoop(String, Duration),
     /// Keeps a replica from answering heartbeats for the given time.
     HoldHeartbeats(String, Duration),
+    /// Lets a replica fall further and further behind its heartbeats, for the given time.
+    DelayHeartbeats(String, Duration),
     /// Makes etcd elect a new leader of its own, which takes the given time.
     ChangeEtcdLeader(Duration),
     /// Cuts the etcd member with this index off from the others (`true`), or reconnects it.

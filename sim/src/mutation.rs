@@ -75,6 +75,13 @@ impl Mutation {
         rules.map(Mutation::WithoutSafeguard).contains(&self)
     }
 
+    /// Returns whether only the phase `overload` can detect the mutation.
+    pub fn concerns_overload(self) -> bool {
+        let rules =
+            [Safeguard::BacklogIsNoSilence, Safeguard::ProgressIsProof, Safeguard::RelistWaitsForCalm];
+        rules.map(Mutation::WithoutSafeguard).contains(&self)
+    }
+
     /// Returns the planted mistake, or `None` for a disabled rule.
     pub fn plant(self) -> Option<Plant> {
         match self {

@@ -2,6 +2,7 @@
 
 mod containment;
 mod healing;
+mod overload;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,6 +10,7 @@ use std::sync::{Arc, Once, PoisonError};
 use std::time::Duration;
 
 use metasrv_base::metrics::Metrics;
+use metasrv_core::suspicion::STABLE_TERM_DURATION;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};
@@ -72,6 +74,8 @@ pub struct Look {
     pub steady: Duration,
     /// Whether the run has only the phase `healing`.
     pub healing: bool,
+    /// Whether the run has only the phase `overload`.
+    pub overload: bool,
 }
 
 impl Default for Look {
@@ -84,6 +88,7 @@ impl Default for Look {
             followers: false,
             steady: Duration::ZERO,
             healing: false,
+            overload: false,
         }
     }
 }
@@ -228,10 +233,16 @@ impl Run {
         }
     }
 
-    fn run_phases(&mut self, Look { steady, healing, mutation, short, .. }: Look) -> Result<(), Broken> {
+    fn run_phases(
+        &mut self,
+        Look { steady, healing, overload, mutation, short, .. }: Look,
+    ) -> Result<(), Broken> {
         self.phase("start", Run::rise)?;
         if healing || mutation.is_some_and(Mutation::concerns_healing) {
             return self.phase("healing", |run| run.heal(run.seed));
+        }
+        if overload || mutation.is_some_and(Mutation::concerns_overload) {
+            return self.phase("overload", |run| run.overload(run.seed, SLACK));
         }
         if !steady.is_zero() {
             self.phase("steady", |run| run.stay(steady))?;
@@ -253,6 +264,10 @@ impl Run {
         self.counts.end(&self.world).map_err(|what| broken("I14 progress", what))?;
         if self.seed % 4 == 1 && !short && mutation.is_none() {
             self.phase("healing", |run| run.heal(run.seed / 4))?;
+        }
+        if self.seed % 4 == 3 && !short && mutation.is_none() {
+            // The replicas must first forget the overloads that other faults have caused.
+            self.phase("overload", |run| run.overload(run.seed / 4, STABLE_TERM_DURATION + SLACK))?;
         }
         Ok(())
     }

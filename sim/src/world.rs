@@ -378,6 +378,11 @@ impl World {
                     self.machines[at].held_until = self.now + nanos(*lasts) / 100 * 98; // Its clock may be fast.
                 }
             }
+            Action::DelayHeartbeats(host, lasts) => {
+                if let Some(machine) = self.index(host).map(|at| &self.machines[at]) {
+                    machine.faults.delay_heartbeats(*lasts, machine.host.clock().now());
+                }
+            }
             Action::ChangeEtcdLeader(takes) => self.etcd.change_leader(*takes),
             Action::Isolate(member, alone) => self.etcd.isolate(*member, *alone),
             Action::LoseAnswers(per_mille) => self.etcd.lose_answers(*per_mille),

@@ -102,6 +102,13 @@ mod sampled {
         assert!(output.status.success() && said.contains("0 of 8 seeds failed"), "{said}");
     }
 
+    /// Goal: an overload causes no false failover, and no chain of elections. Method: each scenario once.
+    #[test]
+    fn an_overload_only_slows_the_cluster_down() {
+        let (output, said) = sim(&["--from", "0", "--seeds", "3", "--overload"]);
+        assert!(output.status.success() && said.contains("0 of 3 seeds failed"), "{said}");
+    }
+
     /// Goal: each change meets every kind of fault. Method: the 16 seeds after those of `make test`. `METASRV_SIM_SEEDS` raises
     /// their number.
     #[test]

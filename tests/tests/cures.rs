@@ -46,6 +46,7 @@ cases! {
     RequestsFail => storage::a_datanode_whose_requests_time_out_is_killed,
     Quarantined => storage::a_repaired_region_is_retried,
     NotRecovered => holds::an_outage_outlasts_its_leader,
+    LeaderOverloaded => holds::an_overload_ends,
 }
 
 #[test]

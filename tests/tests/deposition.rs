@@ -167,3 +167,18 @@ async fn leadership_is_transferred_to_the_replica_that_is_named() {
     fleet.wait_leased(2, next.term).await;
     assert_eq!(fleet.missed_leases(), 0);
 }
+
+/// Goal: a leader that falls behind alone hands over to an idle standby. Method: of two replicas, which cannot depose each
+/// other, the leader's heartbeats are delayed more and more.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_is_overloaded_alone_hands_over() {
+    let cluster =
+        Cluster::builder().replicas(2).timing("60s", "10s", "200ms").fault_injection().start().await;
+    let leader = cluster.leader().await;
+    cluster.replicas[leader.replica].suffer("delay-heartbeats", Duration::from_secs(60)).await;
+    assert_ne!(cluster.leader_after(leader.term).await.replica, leader.replica);
+    cluster.replicas[leader.replica]
+        .process()
+        .wait_for_log("this leader is overloaded and the standby is not")
+        .await;
+}

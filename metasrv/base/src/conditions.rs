@@ -315,6 +315,11 @@ kinds! {
         "etcd grows without compaction"
         "Restart etcd with --auto-compaction-retention=5m. If only metasrv uses this etcd, you can instead restart \
          the replicas with --etcd-compaction=on (docs/deploy/etcd.md, Settings).";
+    /// The leader has fallen behind its heartbeats. It sheds routine work, and notices failed datanodes later.
+    LeaderOverloaded = "leader_overloaded" Warning
+        "leader is overloaded"
+        "Give all replicas more CPU time, or restart them with a longer --heartbeat-interval and --region-lease \
+         (docs/deploy/production.md, Overload).";
 }
 
 impl Kind {

@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | `/faults/block-loop?ms=N` | stalls the election loop |
 //! | `/faults/hold-heartbeats?ms=N` | holds back all heartbeat responses |
+//! | `/faults/delay-heartbeats?ms=N` | imitates a growing backlog: each heartbeat waits for half of the time since the fault began |
 //! | `/faults/hold-writes?ms=N` | delays each write of the leader after its last lease check; needs the feature `failpoints`, which test builds have |
 
 use std::sync::Arc;
@@ -25,6 +26,8 @@ pub struct Faults {
     block_ms: Arc<AtomicU64>,
     /// Time until which heartbeats are held, in milliseconds of the boot-time clock.
     held_until_ms: Arc<AtomicU64>,
+    /// Time since which heartbeats are delayed, in milliseconds of the boot-time clock. 0 if they are held until the end.
+    delayed_since_ms: Arc<AtomicU64>,
 }
 
 impl Faults {
@@ -36,6 +39,7 @@ impl Faults {
         match fault {
             "block-loop" => self.block_loop(duration),
             "hold-heartbeats" => self.hold_heartbeats(duration, now),
+            "delay-heartbeats" => self.delay_heartbeats(duration, now),
             "hold-writes" => return hold_writes(duration),
             _ => return Err(format!("unknown fault {fault}")),
         }
@@ -56,7 +60,14 @@ impl Faults {
     /// of the process keeps running, including the election loop.
     pub fn hold_heartbeats(&self, duration: Duration, now: BootTime) {
         let until = now + duration.min(MAX_FAULT_DURATION);
+        self.delayed_since_ms.store(0, Ordering::Release);
         self.held_until_ms.store(until.as_nanos() / NANOS_PER_MILLI, Ordering::Release);
+    }
+
+    /// Like [`Faults::hold_heartbeats`], but holds each heartbeat only for half of the time since `now`.
+    pub fn delay_heartbeats(&self, duration: Duration, now: BootTime) {
+        self.hold_heartbeats(duration, now);
+        self.delayed_since_ms.store((now.as_nanos() / NANOS_PER_MILLI).max(1), Ordering::Release);
     }
 
     /// Returns whether heartbeat responses are being held back at `now`.
@@ -69,7 +80,9 @@ impl Faults {
     pub async fn hold_here(&self, clock: &dyn Clock) {
         let until = self.held_until_ms.load(Ordering::Acquire);
         if until > 0 {
-            tokio::time::sleep(BootTime::from_millis(until).since(clock.now())).await;
+            let (now, since) = (clock.now(), self.delayed_since_ms.load(Ordering::Acquire));
+            let delay = if since > 0 { now.since(BootTime::from_millis(since)) / 2 } else { Duration::MAX };
+            tokio::time::sleep(BootTime::from_millis(until).since(now).min(delay)).await;
         }
     }
 

@@ -13,6 +13,7 @@ pub mod event_kind;
 pub mod faults;
 pub mod format;
 pub mod http;
+pub mod lag;
 pub mod limits;
 pub mod logging;
 pub mod metrics;

@@ -14,6 +14,7 @@ use prometheus::{
 };
 
 use crate::conditions::Conditions;
+use crate::lag::SharedLags;
 
 /// Histogram buckets, in seconds. They range from below 0.1 ms, the time to handle a heartbeat, to 5 s, when
 /// every caller has timed out.
@@ -94,6 +95,8 @@ macro_rules! metrics {
             pub registry: Registry,
             /// The replica's active conditions, which tools show and the `conditions` metric counts.
             pub found: Conditions,
+            /// The lag of this replica and of the leader.
+            pub lags: SharedLags,
             $($(#[doc = $help] pub $field: $kind,)*)*
         }
 
@@ -115,7 +118,7 @@ macro_rules! metrics {
                 let mut families = FAMILIES.iter();
                 $($(let $field = <$kind as Announced>::make(families.next().ok_or(prometheus::Error::AlreadyReg)?)?;
                 registry.register(Box::new($field.clone()))?;)*)*
-                Ok(Metrics { registry, found: Conditions::default(), $($($field,)*)* })
+                Ok(Metrics { registry, found: Conditions::default(), lags: SharedLags::default(), $($($field,)*)* })
             }
 
             /// Makes every family appear in the output.
@@ -152,7 +155,11 @@ metrics! {
             "Time to handle one heartbeat.";
         heartbeat_interval: Gauge [] "metasrv_heartbeat_interval_seconds"
             "Heartbeat interval that the leader tells nodes to use. The interval grows when the number of \
-             nodes exceeds the setting full-rate-nodes.";
+             nodes exceeds the setting full-rate-nodes, or the leader is overloaded.";
+        lag: Gauge [] "metasrv_lag_seconds"
+            "Recent peak of the time for which a message waits before this replica handles it.";
+        busy: Gauge [] "metasrv_busy_ratio"
+            "Share of the time in which the threads that serve gRPC and UDP had work. At 1, the replica is saturated.";
         heartbeat_refused: IntCounterVec ["reason": HEARTBEAT_REFUSAL] "metasrv_heartbeat_refused_total"
             "Heartbeat streams that this replica refused or closed with an error.";
         region_lists: IntCounter [] "metasrv_region_lists_total"

@@ -138,7 +138,9 @@ impl Controller {
         if !holds(Rule::LoopNeedsLease, leader.leadership().holds_lease(now)) {
             return now + TICK_INTERVAL;
         }
-        if let Some(stall) = leader.nodes().tick_silence_clock(now) {
+        if let Some(stall) =
+            leader.nodes().tick_silence_clock(leader.metrics().lags.get().is_behind(now), now)
+        {
             self.state.cx.brake.stalled(stall);
         }
         self.commands.dispatch_waiting(&mut self.state);
@@ -160,7 +162,9 @@ impl Controller {
         let procedures_due = procedures.tick(cx, now);
         monitors.placement_audit.tick(cx, now);
         monitors.followers.tick(cx, now);
-        schedulers.tick(cx, now);
+        if !cx.leader.is_shedding() {
+            schedulers.tick(cx, now);
+        }
         monitors.history.tick(cx, now);
         ports_due.into_iter().chain(count_due).fold(procedures_due.min(udp_due), BootTime::min)
     }

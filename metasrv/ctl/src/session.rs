@@ -125,6 +125,13 @@ impl Session {
             timeout(max_wait, select_all(self.client.peers().iter().map(String::as_str).map(accepts))).await;
     }
 
+    /// Returns a copy of the session that waits up to `limit` for each replica, but not beyond half of the time left.
+    pub fn with_replica_timeout(&self, limit: Duration) -> Result<Session, ClientError> {
+        let mut config = self.client.config().clone();
+        config.timeouts.ask = config.timeouts.ask.max(limit.min(self.time_left() / 2));
+        Ok(Session { client: MetaClient::try_new(config)?, ..*self })
+    }
+
     /// Returns a copy of the session whose deadline starts now, for commands that poll repeatedly.
     pub fn with_new_deadline(&self) -> Session {
         let deadline = Instant::now() + self.limit;

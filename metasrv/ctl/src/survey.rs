@@ -19,6 +19,9 @@ use crate::session::Session;
 /// Interval between surveys while an election is undecided.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Time limit of the second query of a replica in an overload.
+const OVERLOADED_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Queries the configured replicas, and then all other replicas that they know.
 ///
 /// # Errors
@@ -28,6 +31,15 @@ pub async fn query_all(session: &Session) -> Result<Survey, ClientError> {
     let mut survey = Survey { replicas: query_replicas(session, named).await };
     let mentioned = unqueried_addrs(&survey);
     survey.replicas.extend(query_replicas(session, mentioned).await);
+    if is_overloaded(&survey) {
+        let (answered, silent): (Vec<_>, Vec<_>) =
+            survey.replicas.into_iter().partition(|it| it.status.is_ok());
+        let patient = session.with_replica_timeout(OVERLOADED_TIMEOUT)?;
+        survey.replicas = answered;
+        survey
+            .replicas
+            .extend(query_replicas(&patient, silent.into_iter().map(|it| it.addr).collect()).await);
+    }
     survey.dedup_replicas();
     if survey.replicas.iter().any(|replica| replica.status.is_ok()) {
         return Ok(survey);
@@ -68,12 +80,19 @@ pub async fn query_after_election(session: &Session) -> Result<Survey, ClientErr
         let assessments = || survey.statuses().filter_map(|status| status.assessment.as_ref());
         let is_open = survey.leader().is_none()
             && survey.reported_leader().is_some()
+            && !survey.is_leader_overloaded()
             && assessments().any(|assessment| assessment.causes.is_empty());
         if !is_open || tokio::time::Instant::now() >= until {
             return Ok(survey);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Returns whether no leader has responded, although it may only be slow.
+fn is_overloaded(survey: &Survey) -> bool {
+    let has_timed_out = |it: &Replica| it.status.as_ref().is_err_and(|why| why.ends_with("did not respond"));
+    survey.leader().is_none() && (survey.is_leader_overloaded() || survey.replicas.iter().all(has_timed_out))
 }
 
 fn names(survey: &Survey) -> impl Iterator<Item = &str> {

@@ -27,7 +27,10 @@ impl Leader {
     pub fn set_fleet_size(&self, nodes: usize, holders: usize) {
         let fleet = Fleet::new(nodes, holders, self.leadership.fencing.is_relied_on());
         let before = *self.nodes.lane_pace.read();
-        let pace = before.adjusted(fleet, self.nodes.heartbeat_interval());
+        let pace = match self.is_shedding() {
+            true => Pace::Paused,
+            false => before.adjusted(fleet, self.nodes.heartbeat_interval()),
+        };
         *self.nodes.lane_pace.write() = pace;
         self.nodes.live_datanodes.store(nodes, Ordering::Relaxed);
         if pace != before {

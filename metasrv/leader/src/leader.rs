@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use metasrv_base::metrics::Metrics;
 use metasrv_core::id::{Incarnation, NodeId, NodeKey, Term};
@@ -87,10 +88,12 @@ impl Leader {
         &self.writer.keys
     }
 
-    /// Scales the heartbeat interval to `nodes`, the number of datanodes that are not lost.
+    /// Scales the heartbeat interval to `nodes`, the number of datanodes that are not lost, and to the leader's lag.
     pub fn adjust_heartbeat_interval(&self, nodes: usize) {
         let present = self.nodes.heartbeat_interval();
-        let interval = pacing::interval(&self.leadership.timing, nodes, present);
+        let (timing, is_shedding) = (self.leadership.timing, self.is_shedding());
+        let paced = if is_shedding { pacing::while_shedding(&timing) } else { timing };
+        let interval = pacing::interval(&paced, nodes, present);
         if interval == present {
             return;
         }
@@ -100,9 +103,21 @@ impl Leader {
         self.metrics.heartbeat_interval.set(interval.as_secs_f64());
         tracing::warn!(
             term = %self.leadership.term, nodes, full_rate_nodes = self.leadership.timing.full_rate_nodes, from = ?present, to = ?interval,
+            is_shedding,
             at_its_end = pacing::is_interval_capped(&self.leadership.timing, nodes),
             "adjusted the heartbeat interval to the number of nodes"
         );
+    }
+
+    /// Returns whether the leader is overloaded, and skips routine work.
+    pub fn is_shedding(&self) -> bool {
+        self.metrics.lags.is_shedding()
+    }
+
+    /// Returns the time for which nodes should wait for a response before they query the standbys.
+    pub fn response_deadline(&self) -> Duration {
+        let nodes = self.nodes.live_datanodes.load(Ordering::Relaxed);
+        pacing::response_deadline(nodes, self.is_shedding(), self.nodes.heartbeat_interval())
     }
 
     /// Ends the term permanently and notifies all heartbeat streams.
@@ -154,7 +169,7 @@ impl Leader {
     }
 
     /// Appends a stats sample to the node's cache, and queues a full batch for an asynchronous write to the
-    /// store.
+    /// store. A leader that sheds drops the batch.
     pub fn persist_stat(&self, node: &NodeKey, process: Incarnation, stat: NodeStat) {
         let mut entry = self.nodes.entry(*node).or_default();
         if entry.holder.current() == Some(process) {
@@ -167,7 +182,7 @@ impl Leader {
                 "ignoring stats from an older process of this node"
             ),
             Verdict::Flush => {
-                let Some(batch) = entry.stats.drain() else { return };
+                let Some(batch) = entry.stats.drain().filter(|_| !self.is_shedding()) else { return };
                 let value = record::encode_stats(&batch, self.leadership.term);
                 if self.writer.write_behind.offer(self.writer.keys.stats(node), value).is_err() {
                     entry.stats.restore(batch);

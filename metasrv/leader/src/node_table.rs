@@ -97,9 +97,9 @@ impl NodeTable {
     }
 
     /// Advances the silence clock on each iteration of the control loop. Returns the stall if the iteration
-    /// was late.
-    pub fn tick_silence_clock(&self, now: BootTime) -> Option<Stall> {
-        self.silence_clock.lock().tick(now)
+    /// was late, or the leader was behind its input.
+    pub fn tick_silence_clock(&self, is_behind: bool, now: BootTime) -> Option<Stall> {
+        self.silence_clock.lock().tick_with_backlog(is_behind, now)
     }
 
     /// Returns a node's health, based on its heartbeats and port probes.

@@ -130,6 +130,7 @@ impl Node {
 
     fn as_victim(&self, key: &NodeKey) -> Victim {
         let mut victim = Victim::new(*key);
+        victim.process = self.holder.current();
         victim.pool = BuildHasherDefault::<DefaultHasher>::default().hash_one(self.pool(key));
         victim
     }
@@ -265,6 +266,17 @@ impl Leader {
         let copy =
             copy.map(|(id, _)| (id, format!("datanode {} keeps dying while it loads a copy of it", key.id)));
         writer.into_iter().chain(copy).for_each(|(id, why)| self.announce_quarantine(key, id, &why));
+    }
+
+    /// Takes back [`Leader::record_death`] for a process that has turned out to be alive.
+    pub fn revoke_death(&self, key: &NodeKey) {
+        let Some(process) = self.nodes.get_mut(key).and_then(|mut it| it.write_health.counted_death.take())
+        else {
+            return;
+        };
+        let mut state = self.quarantine.lock();
+        state.writers.revoke_death(*key, process);
+        state.copies.revoke_death(*key, process);
     }
 
     fn announce_quarantine(&self, node: &NodeKey, region: RegionId, why: &str) {

@@ -1,7 +1,7 @@
 //! Limits the routine work that grows with the fleet: changed region statistics, and rewrites of lease records.
 //!
 //! Both serve displays and slow decisions. A large fleet therefore does them less often, and its heartbeats keep
-//! their interval.
+//! their interval. While the leader sheds, the fleet counts as ten times as large.
 
 use std::hash::{DefaultHasher, Hasher as _};
 use std::sync::atomic::Ordering;
@@ -32,11 +32,28 @@ pub struct StoredLease {
     hash: u32,
     /// Number of due writes that may still be skipped.
     skips_left: u8,
+    /// The factor from which `skips_left` was computed.
+    slowdown: u8,
+}
+
+impl StoredLease {
+    /// Returns the state after a write. A new factor spreads the nodes again, so that their writes do not all pause together.
+    fn after(self, key: &NodeKey, hash: u32, slowdown: u8) -> StoredLease {
+        let skips_left =
+            if slowdown == self.slowdown { slowdown - 1 } else { (key.id.0 % u64::from(slowdown)) as u8 };
+        StoredLease { hash, skips_left, slowdown }
+    }
 }
 
 impl Leader {
     fn slowdown(&self, full_rate_nodes: usize) -> u8 {
-        let factor = self.nodes.live_datanodes.load(Ordering::Relaxed).div_ceil(full_rate_nodes);
+        let weight = if self.is_shedding() { MAX_SLOWDOWN.into() } else { 1 };
+        let factor = self
+            .nodes
+            .live_datanodes
+            .load(Ordering::Relaxed)
+            .saturating_mul(weight)
+            .div_ceil(full_rate_nodes);
         u8::try_from(factor).unwrap_or(u8::MAX).clamp(1, MAX_SLOWDOWN)
     }
 
@@ -54,8 +71,8 @@ impl Leader {
         let is_first = !std::mem::replace(&mut node.seen_in_term, true);
         if is_first && node.lease_record_term > Term(0) {
             node.lease_due_at = now + stagger_offset(*key, period);
-            let skips_left = (key.id.0 % u64::from(self.slowdown(REFRESHED_NODES))) as u8;
-            node.stored_lease = StoredLease { hash: content_hash(node), skips_left };
+            node.stored_lease =
+                StoredLease::default().after(key, content_hash(node), self.slowdown(REFRESHED_NODES));
         }
         if !is_urgent && now < node.lease_due_at {
             return;
@@ -68,7 +85,7 @@ impl Leader {
         }
         let value = record::encode(&node.lease_record(self.leadership.term));
         if self.writer.write_behind.offer(self.writer.keys.lease(key), value).is_ok() {
-            node.stored_lease = StoredLease { hash, skips_left: self.slowdown(REFRESHED_NODES) - 1 };
+            node.stored_lease = node.stored_lease.after(key, hash, self.slowdown(REFRESHED_NODES));
             (node.lease_due_at, node.lease_record_term) = (now + period, self.leadership.term);
         }
     }

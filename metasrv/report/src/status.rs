@@ -118,14 +118,14 @@ struct ClusterCounts {
     /// Number of heartbeats that the leader has processed since its election. Null without a leader.
     heartbeats: Option<u64>,
     /// The heartbeat interval that the leader tells nodes to use. The leader lengthens the interval beyond
-    /// `configured_interval_ms` if the number of datanodes exceeds the `full-rate-nodes` setting.
+    /// `configured_interval_ms` if the number of datanodes exceeds the `full-rate-nodes` setting, or in an overload.
     heartbeat_interval_ms: Option<u64>,
     /// The leader's setting `heartbeat-interval`.
     configured_interval_ms: Option<u64>,
     /// Number of datanodes that renew their leases over UDP. Null if the leader does not accept UDP renewals.
     nodes_on_lane: Option<u64>,
     /// Time between two UDP renewals of a datanode, in milliseconds. 0 while they are paused, because the fleet is
-    /// too large. Null if the leader does not accept UDP renewals, or is too old to report this.
+    /// too large or the leader is overloaded. Null if the leader does not accept UDP renewals, or is too old to report this.
     lane_interval_ms: Option<u64>,
     /// Number of followers (read-only copies of regions) that all regions together should have. Null without
     /// a leader.

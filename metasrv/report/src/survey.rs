@@ -179,6 +179,13 @@ impl Survey {
         found
     }
 
+    /// Returns whether a replica reports that the leader is overloaded.
+    pub fn is_leader_overloaded(&self) -> bool {
+        self.statuses()
+            .flat_map(|status| &status.conditions)
+            .any(|it| it.name == Kind::LeaderOverloaded.name())
+    }
+
     /// Returns a description of the problem if replicas use different etcd prefixes. Such replicas share no
     /// state, and each prefix may have its own leader.
     pub fn differing_prefixes(&self) -> Option<String> {

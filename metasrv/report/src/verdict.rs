@@ -106,6 +106,10 @@ pub fn assess_cluster(survey: &Survey) -> Assessment {
     });
     let best = assessments().min_by_key(|assessment| Verdict::named(&assessment.verdict));
     match (best, survey.reported_leader()) {
+        (_, Some(named)) if survey.is_leader_overloaded() => unhealthy(format!(
+            "the leader {} at {} is overloaded, and does not respond in time",
+            named.name, named.addr
+        )),
         (_, Some(named)) if etcd.is_none() => unhealthy(format!(
             "no replica leads. The standbys last saw {} at {} lead term {}, but that replica does not confirm it",
             named.name, named.addr, named.term
@@ -146,6 +150,9 @@ pub fn is_explained_by(condition: &Condition, causes: &[Cause]) -> bool {
         }
         Some(Kind::RegionQuarantined) => {
             return causes.iter().any(|it| it.code == CauseCode::Quarantined.name());
+        }
+        Some(Kind::LeaderOverloaded) => {
+            return causes.iter().any(|it| it.code == CauseCode::LeaderOverloaded.name());
         }
         Some(Kind::WritesStuck) => &[CauseCode::NodeImpaired, CauseCode::WritesStuck],
         _ => return false,

@@ -53,6 +53,9 @@ struct Arguments {
     /// Run only the phase that checks healing and isolation
     #[arg(long)]
     healing: bool,
+    /// Run only the phase that checks overload
+    #[arg(long, conflicts_with = "healing")]
+    overload: bool,
     /// With --seed: begin with this many minutes in which only datagrams fail
     #[arg(long, default_value_t = 0, value_name = "MINUTES")]
     steady: u32,
@@ -89,6 +92,7 @@ fn one(seed: u64, arguments: &Arguments) -> Result<bool, String> {
         short: arguments.short,
         followers: arguments.followers,
         healing: arguments.healing,
+        overload: arguments.overload,
         steady: Duration::from_secs(60) * arguments.steady,
     };
     let outcome = run(seed, look);
@@ -114,6 +118,7 @@ impl Arguments {
         arguments.extend(self.short.then(|| "--short".to_owned()));
         arguments.extend(self.followers.then(|| "--followers".to_owned()));
         arguments.extend(self.healing.then(|| "--healing".to_owned()));
+        arguments.extend(self.overload.then(|| "--overload".to_owned()));
         Ok(Runs { program, jobs: self.jobs, arguments })
     }
 }
@@ -133,7 +138,7 @@ fn many(arguments: &Arguments) -> Result<bool, String> {
     match unread {
         Some(why) => Err(why),
         // Such a batch injects none of the random faults that the report requires.
-        None if arguments.healing => {
+        None if arguments.healing || arguments.overload => {
             println!("{} of {} seeds failed", report.failed.len(), arguments.seeds);
             Ok(report.failed.is_empty())
         }

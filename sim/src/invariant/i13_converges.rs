@@ -26,17 +26,8 @@ pub fn missing(world: &World) -> Option<String> {
     if !world.desk.settled.load(Ordering::Relaxed) {
         return Some("the operator could not take back its orders".to_owned());
     }
-    for (region, route) in routes(world) {
-        let writes = world
-            .processes
-            .iter()
-            .find(|process| process.node == route.node_id && process.writes(region) == Some(route.epoch));
-        if writes.is_none() {
-            return Some(format!(
-                "region {region} is not writable on node {} under epoch {}",
-                route.node_id, route.epoch
-            ));
-        }
+    if let Some(what) = region_without_writer(world) {
+        return Some(what);
     }
     let written_at = world.desk.written_at.lock().unwrap_or_else(PoisonError::into_inner);
     let is_old = |key: &&u8| written_at.get(key).is_none_or(|at| *at < world.healed_at);
@@ -56,4 +47,12 @@ pub fn missing(world: &World) -> Option<String> {
         return Some(format!("the leader says that regions {:?} are not writable", check.not_writable));
     }
     None
+}
+
+/// Describes the first region that is not writable on the datanode and under the epoch in its route.
+pub fn region_without_writer(world: &World) -> Option<String> {
+    let (region, route) = routes(world).into_iter().find(|(region, route)| {
+        !world.processes.iter().any(|it| it.node == route.node_id && it.writes(*region) == Some(route.epoch))
+    })?;
+    Some(format!("region {region} is not writable on node {} under epoch {}", route.node_id, route.epoch))
 }

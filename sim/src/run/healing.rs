@@ -19,7 +19,7 @@ const ISOLATION: &str = "I26 isolation";
 const HEAL_TIME: Duration = Duration::from_secs(30);
 
 /// The invariants that hold for any number of storages and keyspaces.
-const KEPT_INVARIANTS: [&str; 5] = ["I1 ", "I2 ", "I3 ", "I4 ", "I5 "];
+pub(super) const KEPT_INVARIANTS: [&str; 5] = ["I1 ", "I2 ", "I3 ", "I4 ", "I5 "];
 
 const DEFECTS: [Defect; 3] = [Defect::Crashes, Defect::WorkFails, Defect::OpenFails];
 
@@ -207,7 +207,7 @@ impl Run {
     }
 
     /// Waits until `missing` returns `None`.
-    fn require(
+    pub(super) fn require(
         &mut self,
         name: &str,
         limit: Duration,

@@ -162,6 +162,16 @@ const HEARTBEATS: &[Panel] = &[
         ],
     ),
     panel(
+        ("Lag", Lines, "s", Always),
+        "Time for which a message waits before a replica handles it. From 0.2 s, the leader is overloaded.",
+        &[("metasrv_lag_seconds{@}", "{{instance}}")],
+    ),
+    panel(
+        ("Busy threads", Lines, "percentunit", Always),
+        "Share of the time in which the threads for connections have work.",
+        &[("metasrv_busy_ratio{@}", "{{instance}}")],
+    ),
+    panel(
         ("Heartbeats refused", Lines, "ops", Rarely),
         "Streams closed because of an invalid request.",
         &[("sum by (reason) (rate(metasrv_heartbeat_refused_total{@}[~]))", "{{reason}}")],

@@ -84,3 +84,23 @@ pub async fn an_outage_outlasts_its_leader(code: CauseCode) {
     cluster.datanode(1).process.as_ref().unwrap().signal(Signal::CONT);
     recovers(&cluster).await;
 }
+
+/// Every response is late, also that to a probe. `status` answers, and the leader keeps its term and its routes.
+pub async fn an_overload_ends(code: CauseCode) {
+    let cluster =
+        start(Cluster::builder().replicas(3).timing("5s", "2s", "500ms").fault_injection(), 2).await;
+    let leader = cluster.leader().await;
+    for replica in &cluster.replicas {
+        replica.suffer("delay-heartbeats", Duration::from_secs(60)).await;
+    }
+    let phrases = ["behind its heartbeats", "more CPU time"];
+    diagnose(&cluster, code, &phrases).await.offers_no_command();
+    cluster.replicas[leader.replica].process().wait_for_log("condition=\"leader_overloaded\"").await;
+    for replica in &cluster.replicas {
+        replica.suffer("delay-heartbeats", Duration::ZERO).await;
+    }
+    recovers(&cluster).await;
+    assert_eq!(cluster.leader().await, leader);
+    let regions = cluster.regions(leader.replica).await.unwrap();
+    assert!(regions.iter().all(|region| region.epoch == 1), "{regions:?}");
+}

@@ -18,6 +18,7 @@ fn alert(kind: Kind) -> Option<&'static str> {
         Kind::EtcdMemberDown => Some("MetasrvEtcdMemberDown"),
         Kind::EtcdGrowing => Some("MetasrvEtcdGrowing"),
         Kind::CertificateExpires => Some("MetasrvPeerCertificateExpires"),
+        Kind::LeaderOverloaded => Some("MetasrvLeaderSaturating"),
         Kind::NoSuccessor => Some("MetasrvNoFailoverTarget"),
         _ => (kind.severity() == Severity::Bad).then_some("MetasrvConditionBad"),
     }
@@ -55,6 +56,7 @@ fn background(kind: Kind) -> &'static str {
         | Kind::EtcdClusterMismatch => "[etcd](../deploy/etcd.md)",
         Kind::CertificateExpires => "[Security](../deploy/security.md)",
         Kind::NameLookupSlow => "[Production](../deploy/production.md)",
+        Kind::LeaderOverloaded => "[Overload](../deploy/production.md#overload)",
         Kind::RegionQuarantined => "[Quarantine](../design/failover.md#quarantine)",
         Kind::ConnectionsExhausted => "[Sizing](../deploy/production.md#sizing)",
         Kind::KeyspaceSpansStorages | Kind::OutsideZones => {

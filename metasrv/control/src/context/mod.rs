@@ -36,6 +36,9 @@ pub const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// cent of the time at most.
 const WALK_GAP_PER_NODE: Duration = Duration::from_micros(10);
 
+/// The same gap for each node, and its maximum, while the leader sheds.
+const SHEDDING_WALK_GAPS: (Duration, Duration) = (Duration::from_micros(300), Duration::from_secs(2));
+
 /// Number of migrations whose durations are kept: enough for a median, and few enough to follow a change of
 /// load.
 const MAX_DURATIONS: usize = 32;
@@ -116,10 +119,12 @@ impl Context {
     }
 
     /// Returns the time that a monitor lets pass between two walks over all nodes, however often the loop wakes.
-    /// The gap is zero below 100 nodes, and at most [`TICK_INTERVAL`].
+    /// The gap is zero below 100 nodes, and at most [`TICK_INTERVAL`] unless the leader sheds.
     pub fn walk_gap(&self) -> Duration {
         let nodes = u32::try_from(self.leader.nodes().len()).unwrap_or(u32::MAX);
-        WALK_GAP_PER_NODE.saturating_mul(nodes - nodes % 100).min(TICK_INTERVAL)
+        let (per_node, most) =
+            if self.leader.is_shedding() { SHEDDING_WALK_GAPS } else { (WALK_GAP_PER_NODE, TICK_INTERVAL) };
+        per_node.saturating_mul(nodes - nodes % 100).min(most)
     }
 
     /// Copies the balancing mode to the node table, where placement reads it.

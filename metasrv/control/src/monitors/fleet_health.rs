@@ -34,6 +34,8 @@ pub struct FleetMonitor {
     counted_at: Option<BootTime>,
     /// Whether a count was requested since the last one.
     is_recount_wanted: bool,
+    /// Whether the leader was shedding at the last tick.
+    was_shedding: bool,
     /// When the checks of [`CHECK_INTERVAL`] are due.
     check_at: BootTime,
     /// The lost datanodes that had regions, until they have been silent for a lease.
@@ -52,14 +54,17 @@ impl FleetMonitor {
     /// time of a requested count that has to wait.
     pub fn tick(&mut self, cx: &mut Context, now: BootTime) -> Option<BootTime> {
         self.is_recount_wanted |= cx.leader.control_loop().take_recount_request();
-        let gap = if self.is_recount_wanted { cx.walk_gap() } else { TICK_INTERVAL };
-        let due_at = self.counted_at.map_or(now, |at| at + gap);
+        let gap = if self.is_recount_wanted { cx.walk_gap() } else { cx.walk_gap().max(TICK_INTERVAL) };
+        // The count adjusts the pace of heartbeats, which must follow an overload at once.
+        let is_shedding = cx.leader.is_shedding();
+        let has_changed = std::mem::replace(&mut self.was_shedding, is_shedding) != is_shedding;
+        let due_at = self.counted_at.filter(|_| !has_changed).map_or(now, |at| at + gap);
         if now >= due_at {
             self.is_recount_wanted = false;
             self.count(cx, now);
         }
         if now >= self.check_at {
-            self.check_at = now + CHECK_INTERVAL;
+            self.check_at = now + CHECK_INTERVAL.max(cx.walk_gap() * 5);
             cx.leader.check_storage_copies(now);
             fencing::report_lease_bound(&cx.leader, now);
         }
@@ -74,6 +79,7 @@ impl FleetMonitor {
         let mut gone = BTreeSet::new();
         let (mut not_lost, mut holders) = (0_usize, 0_usize);
         let (mut changed, mut died, mut gone_for_good) = (Vec::new(), Vec::new(), Vec::new());
+        let mut revived = Vec::new();
         let earlier_losses = std::mem::take(&mut self.recent_losses);
         cx.silent_by_pool.clear();
         cx.doubted_nodes.clear();
@@ -107,7 +113,12 @@ impl FleetMonitor {
             let is_awaited = has_regions || !entry.is_automatic(entry.key());
             measured.missing += usize::from(is_down && is_awaited && !cx.settings.is_cordoned(entry.key()));
             gone_for_good.extend((is_down && !is_awaited).then_some(*entry.key()));
-            died.extend((is_down && entry.has_uncounted_death()).then_some(*entry.key()));
+            // Silence at an overloaded leader says too little about the process to blame its regions.
+            let has_died = is_down && (entry.is_dead() || !cx.leader.is_shedding());
+            died.extend((has_died && entry.has_uncounted_death()).then_some(*entry.key()));
+            let was_counted =
+                entry.write_health.counted_death.is_some_and(|it| entry.holder.current() == Some(it));
+            revived.extend((was_counted && cx.leader.nodes().is_alive(&entry, now)).then_some(*entry.key()));
             if has_regions && is_down {
                 gone.insert(*entry.key());
                 if !entry.is_dead() {
@@ -124,6 +135,7 @@ impl FleetMonitor {
                 cx.leader.record_death((key, &mut entry), now);
             }
         }
+        revived.iter().for_each(|key| cx.leader.revoke_death(key));
         for node in &changed {
             presence::report_change(cx, node, now);
         }

@@ -8,6 +8,8 @@
 //! The kernel accepts connections even for a hung process, and some live ports never respond (another
 //! protocol, a proxy). Silence therefore counts only on a port that has responded before.
 //!
+//! A timeout is no evidence if the leader itself was slow meanwhile.
+//!
 //! Both signals can be wrong: a firewall also refuses connections, and a host may be busy. They are used only
 //! while storages reject older writers ([`metasrv_leader::Fencing`]), so a mistake costs a move but no
 //! acknowledged write. [`SILENCE_GRACE_PERIOD`] keeps an overloaded fleet from moving the same regions
@@ -29,6 +31,7 @@ use std::time::{Duration, SystemTime};
 
 use metasrv_base::peer::{PeerConnector, is_invalid_certificate, server_expiry};
 use metasrv_core::detector::SilenceClock;
+use metasrv_core::guard::Safeguard;
 use metasrv_core::id::{Incarnation, NodeKey, Role};
 use metasrv_core::time::BootTime;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -36,7 +39,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use crate::context::Context;
 use crate::context::tasks::Tasks;
 use crate::failover::SILENCE_GRACE_PERIOD;
-use metasrv_leader::{Node, ProbeState};
+use metasrv_leader::{Leader, Node, ProbeState};
 pub use reachability::ReachabilityProber;
 use refusals::RefusalTracker;
 
@@ -88,7 +91,25 @@ impl PortProber {
 struct ProbeResult {
     node: NodeKey,
     process: Option<Incarnation>,
+    began: ProbeStart,
     outcome: ProbeOutcome,
+}
+
+/// The start of a probe, by the leader's clock and by its [`SilenceClock`].
+#[derive(Clone, Copy, Debug)]
+struct ProbeStart(BootTime, Duration);
+
+impl ProbeStart {
+    fn new(leader: &Leader, now: BootTime) -> ProbeStart {
+        ProbeStart(now, leader.nodes().silence_clock().elapsed(now))
+    }
+
+    /// Returns whether the leader is overloaded, or has stalled since the start. It may then have missed the response.
+    fn is_late(self, leader: &Leader, now: BootTime) -> bool {
+        let listened = leader.nodes().silence_clock().elapsed(now).saturating_sub(self.1);
+        (leader.is_shedding() || listened < now.since(self.0))
+            && Safeguard::LateProbeIsNoEvidence.is_enabled()
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -117,14 +138,18 @@ impl PortProber {
         self.next_probe.retain(|_, (at, _)| *at > now);
         self.refusals.retain_current(&cx.leader);
         let listening = cx.leader.nodes().silence_clock();
+        let is_shedding = cx.leader.is_shedding();
         let datanodes = cx.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode);
         let mut due: Vec<(bool, NodeKey)> = datanodes
             .filter(|entry| cx.leader.leadership().fencing().is_relied_on_for(&entry.storage))
+            // Only a refusal can count in an overload, and a process that has a stream has not exited.
+            .filter(|entry| !is_shedding || !has_stream(entry) || entry.port != ProbeState::Responsive)
             .filter(|entry| {
                 is_probe_useful(entry, &listening, now) || self.refusals.needs_probe(entry.key(), entry)
             })
             .filter(|entry| self.is_due(entry, entry.key(), &listening, now))
             .map(|entry| (!is_in_doubt(&entry, &listening, now), *entry.key()))
+            .filter(|(is_routine, _)| !is_routine || !is_shedding || self.refusals.needs_reachable_port())
             .collect();
         // A datanode that may have failed goes before those whose port is merely unknown.
         due.sort_by_key(|(is_routine, _)| *is_routine);
@@ -135,7 +160,7 @@ impl PortProber {
             drop(entry);
             self.in_flight = self.in_flight.saturating_add(1);
             self.next_probe.insert(node, (BootTime::MAX, false));
-            let peers = cx.peers.clone();
+            let (peers, began) = (cx.peers.clone(), ProbeStart::new(&cx.leader, now));
             self.tasks.spawn(&cx.leader, async move {
                 let mut outcome = probe(&peers, &addr).await;
                 // The kernel closes the sockets of a killed process one after another: its port may outlive
@@ -148,7 +173,7 @@ impl PortProber {
                     tokio::time::sleep(CONFIRM_DELAY).await;
                     outcome = probe(&peers, &addr).await;
                 }
-                ProbeResult { node, process, outcome }
+                ProbeResult { node, process, began, outcome }
             });
         }
         None
@@ -255,7 +280,7 @@ impl PortProber {
     }
 
     /// Updates the state of a port with the result of its probe.
-    fn apply(&mut self, cx: &Context, ProbeResult { node, process, outcome }: ProbeResult) {
+    fn apply(&mut self, cx: &Context, ProbeResult { node, process, began, outcome }: ProbeResult) {
         let now = cx.leader.clock().now();
         let listening = cx.leader.nodes().silence_clock();
         self.in_flight = self.in_flight.saturating_sub(1);
@@ -272,7 +297,7 @@ impl PortProber {
             ) => ProbeState::Responsive,
             (ProbeOutcome::Accepted, ProbeState::Unknown | ProbeState::Inherited) => ProbeState::Accepting,
             (ProbeOutcome::Accepted | ProbeOutcome::NoConnection, ProbeState::Responsive)
-                if silence_proves_loss(&entry, &listening, now) =>
+                if silence_proves_loss(&entry, &listening, now) && !began.is_late(&cx.leader, now) =>
             {
                 ProbeState::Unresponsive(now)
             }

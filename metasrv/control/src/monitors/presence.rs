@@ -39,7 +39,6 @@ pub fn report_change(cx: &Context, key: &NodeKey, now: BootTime) {
     let regions = node.regions.len();
     if let Some(cause_id) = node.lost_event.take() {
         node.balance_history.uptime.record_start(now);
-        node.write_health.counted_death = None;
         leader
             .writer()
             .queue_event(StoredEvent { cause_id, ..event::node_returned(key, "heartbeats have resumed") });

@@ -123,7 +123,7 @@ fn check_for_cause(cause: &Cause) -> &'static str {
         "etcd_full" => "space",
         "failover_paused" | "maintenance" | "too_many_silent" => "failovers",
         "no_target" | "evacuation_held" => "waiting",
-        "not_recovered" => "regions",
+        "not_recovered" | "leader_overloaded" => "regions",
         _ => "nodes",
     }
 }

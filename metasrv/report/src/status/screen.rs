@@ -77,7 +77,9 @@ impl Overview {
         if let Some(heartbeats) = counts.heartbeats {
             let interval = match counts.heartbeat_interval_ms.zip(counts.configured_interval_ms) {
                 Some((used, configured)) if used > configured => {
-                    format!(", every {used} ms (slowed down from {configured} ms for a large fleet)")
+                    format!(
+                        ", every {used} ms (slowed down from {configured} ms for a large fleet or an overload)"
+                    )
                 }
                 Some((used, _)) => format!(", every {used} ms"),
                 None => String::new(),
@@ -87,7 +89,9 @@ impl Overview {
         if let Some(nodes) = counts.nodes_on_lane {
             let used = format!("used by {} to renew leases over UDP", count_of(nodes, "datanode"));
             let lane = match counts.lane_interval_ms {
-                Some(0) => "paused, because it would shorten no failover in a fleet of this size".to_owned(),
+                Some(0) => {
+                    "paused, because the fleet is too large for it or the leader is overloaded".to_owned()
+                }
                 Some(ms) => format!("{used}, every {ms} ms"),
                 None => used,
             };

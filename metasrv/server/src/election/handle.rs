@@ -71,13 +71,13 @@ impl ElectionHandle {
         self.check_ticked_within(self.liveness_timeout)
     }
 
-    /// Checks that the election loop has run within the last 250 ms. Probe heartbeats use this stricter
-    /// check.
+    /// Checks that the election loop has run within the last 250 ms, plus the replica's `lag`. Probe heartbeats
+    /// use this stricter check.
     ///
     /// # Errors
     /// Returns a message with the duration of the stall.
-    pub fn check_responsive(&self) -> Result<(), String> {
-        self.check_ticked_within(STALL_THRESHOLD)
+    pub fn check_responsive(&self, lag: Duration) -> Result<(), String> {
+        self.check_ticked_within(STALL_THRESHOLD + lag)
     }
 
     fn check_ticked_within(&self, bound: Duration) -> Result<(), String> {

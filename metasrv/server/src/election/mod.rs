@@ -10,6 +10,7 @@ pub mod observer;
 pub mod older_replicas;
 pub mod out_of_space;
 pub mod probe;
+pub mod relief;
 pub mod standby;
 
 use std::collections::HashMap;
@@ -19,9 +20,10 @@ use std::time::Duration;
 use metasrv_base::faults::Faults;
 use metasrv_control::ActiveLeader;
 use metasrv_core::election::{Attempt, Effect, Election, Event, KeySeen, LeaseId, LeaseSeen, Leave, Vitals};
-use metasrv_core::guard::Rule;
 use metasrv_core::guard::switch::carried;
+use metasrv_core::guard::{Rule, Safeguard};
 use metasrv_core::id::Fence;
+use metasrv_core::overload::BEHIND;
 use metasrv_core::time::BootTime;
 use metasrv_leader::{
     Candidate, Leader, NextTerm, PreparedTerm, Resignation, TakeoverSnapshot, resign, take_over,
@@ -160,17 +162,20 @@ impl Elector {
     }
 
     /// Returns the current health inputs for the state machine. While this replica leads, only a probe reply
-    /// that carries its term counts as proof of health.
+    /// that carries its term counts as proof of health. Probes wait behind a backlog, so progress through one counts too.
     fn vitals(&self) -> Vitals {
         let leading = self.leading.as_ref().map(|(leader, _)| leader.term());
         let answer = *self.vitals.probe_replies.borrow();
         let proof = answer.filter(|answer| leading.is_none() || answer.term == leading);
+        let progress =
+            self.candidate.metrics.lags.get().progress_at.filter(|_| Safeguard::ProgressIsProof.is_enabled());
+        let proof = proof.map(|proof| proof.received_at).max(progress);
         // A replica that nodes cannot reach does not count as healthy.
         let proof = proof.filter(|_| self.vitals.advertised.is_reachable());
         let view = self.vitals.view.borrow();
         let own = &self.candidate.record;
         let rivals = view.members.iter().any(|member| member.name != own.name || member.addr != own.addr);
-        Vitals { proved_at: proof.map(|proof| proof.received_at), rivals: view.read_at.map(|_| rivals) }
+        Vitals { proved_at: proof, rivals: view.read_at.map(|_| rivals) }
     }
 
     /// Waits up to [`DRAIN_TIMEOUT`] for the remaining background tasks, such as lease revocations.
@@ -372,6 +377,12 @@ impl Elector {
         let Some((_, prepared)) = self.prepared.take().filter(|(prepared, _)| *prepared == attempt) else {
             return tracing::error!(term, "cannot lead: the state of this term was not loaded");
         };
+        // The load of a predecessor that was behind is about to arrive here.
+        self.candidate.metrics.lags.update(|lags| {
+            if lags.leader >= BEHIND {
+                lags.own.shed(read_back);
+            }
+        });
         let (leader, tasks) = metasrv_control::lead(*prepared, read_back);
         self.candidate.metrics.elections.with_label_values(&["won"]).inc();
         self.leader_tx.send_replace(Some(Arc::clone(&leader)));

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use metasrv_base::peer::PeerConnector;
 use metasrv_core::id::Term;
+use metasrv_core::suspicion::LAGS_PER_REPLY;
 use metasrv_core::time::{BootTime, Clock};
 use metasrv_proto::PROTOCOL_VERSION;
 use metasrv_proto::meta::heartbeat_client::HeartbeatClient;
@@ -28,7 +29,8 @@ pub const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Time without a reply after which a probe stream reconnects, in case its connection is broken. Two streams
-/// run in parallel, so that one broken connection does not make the replica appear silent.
+/// run in parallel, so that one broken connection does not make the replica appear silent. The time grows with the
+/// replica's last reported lag.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of probes queued for sending on one stream.
@@ -43,6 +45,8 @@ pub struct ProbeReply {
     pub term: Option<Term>,
     /// The age of the cluster's disruption. Zero if there is none, or if the replica is of an older version.
     pub disrupted_for: Duration,
+    /// The replica's peak lag. Zero if it is of an older version.
+    pub lag: Duration,
 }
 
 /// Probes the replica at `addr` and publishes the latest reply, until all receivers of `answers` are dropped.
@@ -116,8 +120,9 @@ async fn run_stream(
             },
             _ = ticks.tick() => {
                 let now = clock.now();
-                if under_way.front().is_some_and(|(_, sent_at)| now.since(*sent_at) >= REPLY_TIMEOUT) {
-                    return format!("no response within {REPLY_TIMEOUT:?}");
+                let limit = REPLY_TIMEOUT + answers.borrow().map_or(Duration::ZERO, |it| it.lag * LAGS_PER_REPLY);
+                if under_way.front().is_some_and(|(_, sent_at)| now.since(*sent_at) >= limit) {
+                    return format!("no response within {limit:?}");
                 }
                 sequence = sequence.saturating_add(1);
                 if sender.try_send(request(sequence)).is_err() {
@@ -150,6 +155,7 @@ fn parse_reply(came_at: BootTime, response: &HeartbeatResponse) -> Option<ProbeR
         received_at: came_at,
         term,
         disrupted_for: Duration::from_millis(response.disrupted_ms),
+        lag: Duration::from_millis(response.lag_ms),
     })
 }
 

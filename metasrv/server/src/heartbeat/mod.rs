@@ -4,6 +4,7 @@ mod admission;
 pub mod collect_stats;
 pub mod framing;
 pub mod handlers;
+pub mod lag;
 pub mod region_lease;
 pub mod service;
 pub mod session;

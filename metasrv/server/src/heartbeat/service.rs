@@ -32,6 +32,7 @@ use tracing::Instrument as _;
 
 use super::framing::{self, RequestReader};
 use super::handlers::{HeartbeatHandlerGroup, LeaderHint};
+use super::lag::LagMonitor;
 use super::slow_consumer::SlowConsumers;
 use super::stream;
 use crate::election::ElectionHandle;
@@ -74,6 +75,8 @@ pub struct ReplicaState {
     pub admission: Authorizer,
     /// Monitors heartbeat streams for nodes that stop reading.
     pub slow_consumers: Arc<SlowConsumers>,
+    /// Measures the replica's lag, and admits new streams.
+    pub lag: Arc<LagMonitor>,
     /// Tracks which installation this replica belongs to.
     pub installations: Arc<InstallationTracker>,
     /// Tracks whether this replica is reachable at its advertised address.

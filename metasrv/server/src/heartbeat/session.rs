@@ -38,6 +38,8 @@ pub struct StreamSession {
     pub last_request_at: BootTime,
     /// The heartbeat interval last sent to the node. Zero if none has been sent.
     pub sent_interval: Duration,
+    /// The response deadline last sent to the node, in milliseconds.
+    pub sent_deadline_ms: u32,
     /// The interval between lists of changed statistics that was last sent to the node.
     pub sent_stats_interval_ms: u32,
     /// The directory lock that the process reported in its handshake.
@@ -97,6 +99,7 @@ impl StreamSession {
             standby: None,
             last_request_at: now,
             sent_interval: Duration::ZERO,
+            sent_deadline_ms: 0,
             sent_stats_interval_ms: 0,
             lock: None,
             storage: Box::default(),

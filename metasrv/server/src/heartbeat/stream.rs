@@ -89,9 +89,9 @@ struct NodeStream {
     view: watch::Receiver<ElectionView>,
 }
 
-/// Records a rejected datanode in the event log. Ignores other roles.
+/// Records a rejected datanode in the event log. Ignores other roles, and does nothing in an overload.
 fn record_refusal(leader: &Leader, node: &NodeKey, why: &str) {
-    if node.role == Role::Datanode {
+    if node.role == Role::Datanode && !leader.is_shedding() {
         leader
             .writer()
             .queue_rate_limited(metasrv_store::schema::event::node_refused(node, why), leader.clock().now());
@@ -153,7 +153,9 @@ impl NodeStream {
                 session.leader.on_disconnect(&session.node);
             }
             self.shared.metrics.pushers.with_label_values(&[session.node.role.name()]).dec();
-            tracing::info!(term = %session.leader.term(), node = %session.node, "node disconnected");
+            if !session.leader.is_shedding() {
+                tracing::info!(term = %session.leader.term(), node = %session.node, "node disconnected");
+            }
         }
     }
 
@@ -291,6 +293,7 @@ impl NodeStream {
                 record_refusal(&leader, &sent, "the datanode belongs to another installation");
                 return Ok(stream_close::other_installation_response(&sent, &leader, header.installation));
             }
+            Box::pin(self.shared.lag.admit()).await;
             let node = assign_node_key(&leader, sent, request)?;
             let answered = self.shared.metrics.heartbeats.with_label_values(&[node.role.name(), "ok"]);
             let now = self.shared.clock.now();
@@ -353,17 +356,20 @@ impl NodeStream {
                 heartbeat_interval_ms: millis(session.sent_interval),
                 retry_interval_ms: millis(RETRY_INTERVAL),
                 standby: session.standby.as_deref().map(wire::peer),
+                response_deadline_ms: session.sent_deadline_ms,
             });
         }
         Ok(response)
     }
 
-    /// Updates the session's heartbeat interval and standby address. Returns whether either changed, in which
+    /// Updates the session's heartbeat interval, response deadline and standby address. Returns whether any changed, in which
     /// case the response must carry the new values.
     fn refresh_config(&mut self) -> bool {
         let Some(session) = &mut self.session else { return false };
         let interval = session.leader.nodes().heartbeat_interval();
         let mut news = std::mem::replace(&mut session.sent_interval, interval) != interval;
+        let deadline_ms = session.leader.response_deadline().as_millis().try_into().unwrap_or(u32::MAX);
+        news |= std::mem::replace(&mut session.sent_deadline_ms, deadline_ms) != deadline_ms;
         if session.standby.is_none() || self.view.has_changed().unwrap_or_default() {
             let queue = self.view.borrow_and_update();
             if queue.standby() != session.standby.as_deref() {
@@ -383,8 +389,10 @@ impl NodeStream {
         let context = self.context(NodeKey { role: Role::Frontend, ..sent }, None, leader.as_ref());
         let mut response = self.handle(request, &context)?;
         response.disrupted_ms = millis(self.shared.disruption.lock().age(self.shared.clock.now()));
+        let lag = self.shared.metrics.lags.get().own.peak();
+        response.lag_ms = millis(lag);
         let stands_still =
-            self.shared.election.as_ref().and_then(|election| election.check_responsive().err());
+            self.shared.election.as_ref().and_then(|election| election.check_responsive(lag).err());
         if let (Some(why), Some(header)) = (stands_still, &mut response.header) {
             header.error = Some(wire::error(code::STANDS_STILL, why));
         }
@@ -408,7 +416,9 @@ impl NodeStream {
             Some(self.shared.group.pushers().register(session.node, process, self.sender.clone()));
         session.leader.on_connect(&session.node);
         self.shared.metrics.pushers.with_label_values(&[session.node.role.name()]).inc();
-        tracing::info!(term = %session.leader.term(), node = %session.node, node_epoch = process.epoch, "node connected");
+        if !session.leader.is_shedding() {
+            tracing::info!(term = %session.leader.term(), node = %session.node, node_epoch = process.epoch, "node connected");
+        }
     }
 
     /// Runs the handler chain without a leader, to build the `NOT_LEADER` response with a leader hint.

@@ -7,10 +7,12 @@ use metasrv_base::conditions::Kind;
 use metasrv_base::config::Config;
 use metasrv_base::faults::Faults;
 use metasrv_base::http::HttpPort;
+use metasrv_base::lag::place_on;
 use metasrv_base::metrics::Metrics;
 use metasrv_core::time::Clock;
 use metasrv_tls::Dialer;
 use metasrv_tls::incoming::{ListenerOptions, Unserved, UnservedCallback, incoming};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::error::ServeError;
@@ -18,6 +20,7 @@ use super::listener::{listen, max_connection_fd, paced};
 use super::process::ProcessContext;
 use super::serve_in;
 use super::store_wrapper::{PassThrough, StoreWrapper};
+use super::threads::ConnectionThreads;
 use super::tls::TlsContext;
 use crate::heartbeat::{udp, udp_renewal};
 
@@ -33,6 +36,8 @@ pub struct Environment<I> {
     pub secure: TlsContext,
     /// The stream of connections accepted by the gRPC listener.
     pub incoming: I,
+    /// The runtime that serves connections and datagrams. With `None`, it is the one that runs the replica.
+    pub connections: Option<Handle>,
     /// The UDP renewal socket. `None` if UDP renewal is off.
     pub udp_socket: Option<udp_renewal::RenewalSocket>,
     /// The HTTP listener, if the replica has one.
@@ -55,6 +60,7 @@ impl<I> Environment<I> {
             dialer,
             secure,
             incoming,
+            connections: None,
             udp_socket: None,
             http: None,
             process,
@@ -106,18 +112,28 @@ pub async fn serve_with_wrapper(
     };
     // The accept loop ends when the server stops taking connections.
     let (incoming, accepting) = incoming(grpc, door);
+    let threads = ConnectionThreads::start().map_err(ServeError::Threads)?;
+    let (time, measured) = (Arc::clone(&clock), Arc::clone(&metrics));
+    let report_wait = move |is_waiting: bool| {
+        measured.lags.update(|lags| {
+            lags.connections_wait_since =
+                is_waiting.then(|| lags.connections_wait_since.unwrap_or(time.now()));
+        });
+    };
     let here = Environment {
         clock,
         metrics,
         dialer,
         secure,
-        incoming: paced(incoming),
+        incoming: paced(incoming, report_wait),
+        connections: Some(threads.handle.clone()),
         udp_socket,
         http,
         process,
         store_wrapper: lens,
     };
-    let (served, ()) = tokio::join!(serve_in(here, config, faults, shutdown), accepting);
+    let (served, ()) =
+        tokio::join!(serve_in(here, config, faults, shutdown), place_on(&threads.handle, accepting));
     served
 }
 

@@ -47,6 +47,9 @@ pub enum ServeError {
     /// The signal handlers could not be installed.
     #[error("cannot install signal handlers: {0}")]
     Signals(std::io::Error),
+    /// The threads that serve connections could not be started.
+    #[error("cannot start the threads for connections: {0}")]
+    Threads(std::io::Error),
     /// The named background task ended unexpectedly. The replica cannot work correctly without it.
     #[error("background task \"{0}\" exited unexpectedly")]
     Task(&'static str),

@@ -14,6 +14,7 @@ use futures_util::{Stream, StreamExt as _};
 use rustix::io::fcntl_dupfd_cloexec;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpListener;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Server;
 use tower_layer::{Identity, Stack};
 
@@ -60,9 +61,15 @@ const CONNECTIONS_PER_TURN: usize = 32;
 /// Yields the connections of `incoming` no faster than the runtime starts to serve them. The others wait in the
 /// kernel's backlog.
 ///
-/// Without this, a fleet that connects at once queues seconds of work. The self-probes and the election's
-/// keep-alives wait behind that work, so the leader steps down, and the fleet overloads its successor.
-pub(super) fn paced<T>(incoming: impl Stream<Item = T>) -> impl Stream<Item = T> {
+/// Without this, a fleet that connects at once queues seconds of work before the heartbeats of connected nodes.
+/// `report_wait` is told after each connection whether further ones are waiting.
+pub(super) fn paced<T>(mut incoming: ReceiverStream<T>, report_wait: impl Fn(bool)) -> impl Stream<Item = T> {
+    let incoming = futures_util::stream::poll_fn(move |context| {
+        incoming.poll_next_unpin(context).map(|connection| {
+            report_wait(!incoming.as_ref().is_empty());
+            connection
+        })
+    });
     incoming.enumerate().then(|(taken, connection)| async move {
         if taken.is_multiple_of(CONNECTIONS_PER_TURN) {
             // A new task runs after those that are queued already. It fails only if the runtime shuts down.
@@ -140,8 +147,12 @@ mod tests {
             tokio::spawn(async move { queued.fetch_sub(1, Ordering::Relaxed) });
             ahead
         };
-        let ahead: Vec<usize> = paced(futures_util::stream::iter(0..10_000)).map(serve).collect().await;
-        assert_eq!(ahead.len(), 10_000);
+        let (sender, incoming) = tokio::sync::mpsc::channel(10_000);
+        (0..10_000).for_each(move |connection| sender.try_send(connection).unwrap());
+        let waits = AtomicUsize::new(0);
+        let report_wait = |is_waiting: bool| _ = waits.fetch_add(is_waiting.into(), Ordering::Relaxed);
+        let ahead: Vec<usize> = paced(incoming.into(), report_wait).map(serve).collect().await;
+        assert_eq!((ahead.len(), waits.into_inner()), (10_000, 9_999));
         assert_eq!(ahead.iter().max(), Some(&(CONNECTIONS_PER_TURN - 1)));
     }
 }

@@ -28,6 +28,7 @@ mod store_report;
 mod store_wrapper;
 mod supervisor;
 mod tasks;
+mod threads;
 pub mod tls;
 mod verdict;
 
@@ -37,6 +38,7 @@ use std::time::Duration;
 use metasrv_base::actor::ActorService;
 use metasrv_base::config::{Config, StoreConfig};
 use metasrv_base::faults::Faults;
+use metasrv_base::lag::place_on;
 use metasrv_base::peer::PeerConnector;
 use metasrv_proto::admin::admin_server::AdminServer;
 use metasrv_proto::admin::inspection_server::InspectionServer;
@@ -49,6 +51,7 @@ use metasrv_proto::admin::supervisor_server::SupervisorServer;
 use metasrv_proto::udp_renewal::Key;
 use metasrv_store::store::Store;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_stream::Stream;
 use tonic::service::Routes;
@@ -56,6 +59,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::server::Connected;
 
 use crate::heartbeat::handlers::HeartbeatHandlerGroup;
+use crate::heartbeat::lag::LagMonitor;
 use crate::heartbeat::service::{HeartbeatService, ReplicaState};
 use crate::heartbeat::udp_renewal;
 use admin::AdminService;
@@ -104,6 +108,7 @@ where
         dialer,
         secure,
         incoming,
+        connections,
         udp_socket,
         http,
         process,
@@ -118,7 +123,7 @@ where
     let Some(StartedReplica { store, mut coordination, replica, probing }) = joined else { return Ok(()) };
 
     let (clock, metrics) = (Arc::clone(&parts.clock), Arc::clone(&parts.metrics));
-    let secret = Key(rand::random());
+    let connections = connections.unwrap_or_else(Handle::current);
     let shared = Arc::new(ReplicaState {
         group,
         leader: parts.leader.clone(),
@@ -131,19 +136,17 @@ where
         peers: parts.peers.clone(),
         admission: secure.admission,
         slow_consumers: Arc::default(),
+        lag: LagMonitor::new(Arc::clone(&clock), Arc::clone(&metrics), parts.faults.clone()),
         installations: Arc::clone(&parts.installations),
         advertised: Arc::clone(&parts.advertised),
         disruption: Arc::clone(&parts.disruption),
-        udp_secret: udp_socket.is_some().then_some(secret),
+        udp_secret: udp_socket.is_some().then(|| Key(rand::random())),
     });
     let health = Arc::new(ReplicaHealth::new(Arc::clone(&shared), shutdown.clone()));
     let (reporter, grpc_health) = tonic_health::server::health_reporter();
     let (close, closed) = watch::channel(false);
     let tasks = &mut parts.tasks;
-    if let Some(serve) = udp_socket {
-        tasks.spawn("renewal lane", serve(udp_renewal::responder(Arc::clone(&shared), secret)));
-    }
-    tasks.spawn("slow consumer monitor", Arc::clone(&shared.slow_consumers).watch(Arc::clone(&metrics)));
+    spawn_heartbeat_tasks(tasks, &shared, udp_socket, &connections);
     tasks.spawn("log filter expiry", process.logs.clone().expire_overrides(Arc::clone(&clock)));
     tasks.spawn("health report", health::report(Arc::clone(&health), reporter));
     if let (Some(tls), StoreConfig::Etcd { endpoints }) = (secure.etcd, &parts.config.store) {
@@ -168,7 +171,7 @@ where
         .add_routes(services)
         .add_service(grpc_health)
         .serve_with_incoming_shutdown(incoming, wait_for(closed));
-    tokio::pin!(server);
+    let mut server = std::pin::pin!(place_on(&connections, server));
 
     tokio::select! {
         biased;
@@ -198,6 +201,23 @@ where
     }
     tracing::info!("shutdown complete");
     Ok(())
+}
+
+fn spawn_heartbeat_tasks(
+    tasks: &mut tasks::BackgroundTasks,
+    shared: &Arc<ReplicaState>,
+    udp_socket: Option<udp_renewal::RenewalSocket>,
+    connections: &Handle,
+) {
+    if let Some((serve, secret)) = udp_socket.zip(shared.udp_secret) {
+        let _entered = connections.enter();
+        tasks.spawn("renewal lane", serve(udp_renewal::responder(Arc::clone(shared), secret)));
+    }
+    tasks.spawn("lag monitor", Arc::clone(&shared.lag).run(connections.clone()));
+    tasks.spawn(
+        "slow consumer monitor",
+        Arc::clone(&shared.slow_consumers).watch(Arc::clone(&shared.metrics)),
+    );
 }
 
 fn log_start(parts: &ReplicaParts) {

@@ -32,7 +32,7 @@ use super::shutdown::wait_for;
 use super::{grpc_status, regions};
 use crate::heartbeat::service::ReplicaState;
 
-/// Interval between overview snapshots.
+/// Interval between overview snapshots. It doubles in an overload, which stays within the timeout of readers.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delay before the first snapshot after a leadership change, which lets datanodes connect to the new leader.
@@ -119,9 +119,11 @@ impl OverviewService {
                 let made = OverviewSnapshot { replica, fleet };
                 let is_summed = made.is_summed();
                 state.send_replace(Some(Arc::new(made)));
+                let pause =
+                    if shared.metrics.lags.is_shedding() { SNAPSHOT_INTERVAL * 2 } else { SNAPSHOT_INTERVAL };
                 tokio::select! {
                     () = reader_came.notified(), if is_summed => {}
-                    () = sleep(SNAPSHOT_INTERVAL) => {}
+                    () = sleep(pause) => {}
                     Ok(()) = leadership.changed() => sleep(TAKEOVER_DELAY).await,
                 }
             }

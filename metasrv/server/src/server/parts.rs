@@ -40,7 +40,7 @@ use super::tasks::BackgroundTasks;
 use crate::election::advertised::AdvertisedAddress;
 use crate::election::observer::{self, ElectionView};
 use crate::election::standby::LeaderMonitor;
-use crate::election::{Elector, VitalSigns, older_replicas, out_of_space, probe};
+use crate::election::{Elector, VitalSigns, older_replicas, out_of_space, probe, relief};
 
 /// The components of a replica that are common to etcd mode and embedded mode.
 pub struct ReplicaParts {
@@ -247,6 +247,8 @@ impl ReplicaParts {
         };
         let (elector, handle) =
             Elector::new(Arc::clone(&election), candidate.clone(), self.leader_tx.clone(), vitals);
+        let relieving = relief::watch(candidate.clone(), handle.clone(), leader.clone(), view.clone());
+        tasks.spawn("the relief of an overloaded leader", relieving);
         let disruption = Arc::clone(&self.disruption);
         let standby =
             LeaderMonitor::new(Arc::clone(&election), candidate.clone(), peers, answers, disruption);

@@ -36,6 +36,7 @@ impl Replica for ReplicaService {
             suspects: opinion.suspects,
             term: opinion.term.0,
             silent_ms: u64::try_from(opinion.silence.as_millis()).unwrap_or(u64::MAX),
+            lag_ms: Some(metasrv_base::clock::millis(self.standby.lag())),
         }))
     }
 

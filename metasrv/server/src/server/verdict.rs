@@ -41,6 +41,9 @@ const MAX_UNCONFIRMED: Duration = Duration::from_secs(10);
 /// Interval between log messages during an etcd outage.
 const OUTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Lag from which a tool's first query of a replica may time out.
+const UNRESPONSIVE_LAG: Duration = Duration::from_millis(300);
+
 /// Assesses overall cluster health from this replica's point of view.
 pub struct Assessor {
     shared: Arc<ReplicaState>,
@@ -110,6 +113,9 @@ impl Assessor {
         } else {
             self.limit_settling(&mut assessment, is_leaderless, now);
         }
+        if !is_leaderless {
+            self.explain_overload(&mut assessment);
+        }
         assessment.causes.splice(0..0, etcd);
         let verdict = Verdict::named(&assessment.verdict);
         let mut known = self.state();
@@ -146,6 +152,45 @@ impl Assessor {
             since_ms: wall_clock_before(age),
             ..Cause::default()
         });
+    }
+
+    /// Makes the assessment unhealthy if the lag lets leases expire. A datanode counts its lease from the time at which it
+    /// sent the heartbeat, so the leader's own counts do not show that.
+    fn explain_overload(&self, assessment: &mut Assessment) {
+        let Some(leader) = self.shared.leading().filter(|leader| leader.is_shedding()) else { return };
+        let lag = self.shared.metrics.lags.get().own.peak();
+        if lag.saturating_mul(2) + leader.nodes().heartbeat_interval() < self.region_lease
+            || (leader.leadership().fencing().is_relied_on() && assessment.verdict == Verdict::Healthy.name())
+        {
+            return;
+        }
+        if Verdict::named(&assessment.verdict) != Verdict::Unhealthy {
+            assessment.verdict = Verdict::Unhealthy.name().to_owned();
+            assessment.summary = "the leader renews leases late, so regions may have no writer".to_owned();
+        }
+        let cause = Cause {
+            code: CauseCode::LeaderOverloaded.name().to_owned(),
+            text: format!("the leader is {} behind its heartbeats", format_duration(lag)),
+            advice: Kind::LeaderOverloaded.remedy().to_owned(),
+            ..Cause::default()
+        };
+        assessment.causes.insert(0, cause);
+    }
+
+    /// Raises or clears the condition of an overloaded leader. Standbys raise it too once the leader is so far behind that
+    /// tools may get no response from it.
+    fn report_overload(&self, now: BootTime) {
+        let (found, lags) = (&self.shared.metrics.found, self.shared.metrics.lags.get());
+        let overloaded = match self.shared.leading() {
+            Some(_) => lags.own.is_shedding().then(|| lags.own.peak()),
+            None => self.shared.other_leader().map(|_| lags.leader).filter(|lag| *lag >= UNRESPONSIVE_LAG),
+        };
+        let Some(lag) = overloaded else { return found.clear(Kind::LeaderOverloaded, "") };
+        let what = format!(
+            "the leader has fallen behind its heartbeats, and skips routine work. Its lag is now {}",
+            format_duration(lag)
+        );
+        found.raise(Kind::LeaderOverloaded, "", &what, now);
     }
 
     fn assess_without_leader(&self, now: BootTime) -> Assessment {
@@ -269,6 +314,7 @@ impl Assessor {
         loop {
             let now = self.shared.clock.now();
             self.log_outage(&mut logged_at, now);
+            self.report_overload(now);
             let before = self.state().clone();
             self.update_state(now);
             if let Some(leader) = self.shared.leading().filter(|leader| leader.term() > told) {

@@ -12,10 +12,12 @@ use std::time::Duration;
 use etcd_client::{Client, Error};
 use metasrv_base::clock::SystemClock;
 use metasrv_base::conditions::Kind;
+use metasrv_base::lag::place_on;
 use metasrv_base::metrics::Metrics;
 use metasrv_core::time::Clock as _;
 use metasrv_tls::Dialer;
 use parking_lot::{Mutex, MutexGuard};
+use tokio::runtime::Handle;
 use tonic::transport::Endpoint;
 
 use super::cluster::Cluster;
@@ -49,6 +51,8 @@ pub struct EtcdConnection {
     current: AtomicUsize,
     /// Operations for which a `store_refuses` condition was raised, because etcd denied them.
     refused: Mutex<BTreeSet<&'static str>>,
+    /// The runtime of all links. A gRPC handler that opens one must not place it behind the heartbeats.
+    runtime: Option<Handle>,
 }
 
 impl EtcdConnection {
@@ -61,7 +65,8 @@ impl EtcdConnection {
         let links = endpoints.iter().map(|_| Mutex::default()).collect();
         // Start at a random endpoint, so that the replicas do not all depend on the same etcd member.
         let current = AtomicUsize::new(rand::random_range(0..endpoints.len()));
-        Ok(EtcdConnection { endpoints, members: members.clone(), links, current, refused: Mutex::default() })
+        let (refused, runtime) = (Mutex::default(), Handle::try_current().ok());
+        Ok(EtcdConnection { endpoints, members: members.clone(), links, current, refused, runtime })
     }
 
     fn cached_link(&self, index: usize) -> MutexGuard<'_, Option<Arc<Link>>> {
@@ -75,7 +80,9 @@ impl EtcdConnection {
     }
 
     async fn connect(&self, operation: &'static str, index: usize) -> Result<Arc<Link>, StoreError> {
-        let link = Box::pin(Link::new(&self.members, index, &self.endpoints[index])).await;
+        let runtime = self.runtime.clone().unwrap_or_else(Handle::current);
+        let link =
+            place_on(&runtime, Box::pin(Link::new(&self.members, index, &self.endpoints[index]))).await;
         link.map(Arc::new).map_err(|error| classify(operation, &error))
     }
 

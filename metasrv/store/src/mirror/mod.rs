@@ -6,7 +6,7 @@
 //! backup reuses revisions for different changes.
 //!
 //! A leader has no mirror, since it makes the changes itself. The state is moved into the leader on takeover,
-//! and is listed again when the replica stops leading.
+//! and is listed again when the replica stops leading. In an overload, that list waits.
 
 pub mod region_index;
 pub mod state;
@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_base::metrics::Metrics;
+use metasrv_core::guard::Safeguard;
 use metasrv_core::id::{Fence, Term};
 use metasrv_core::time::{BootTime, Clock};
 use metasrv_proto::admin::FollowerView;
@@ -297,6 +298,12 @@ impl Load for MirrorLoad<'_> {
 /// start, the mirror is loaded again.
 const TERM_START_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Maximum time for which a former leader stays without a mirror because of an overload.
+const MAX_RELIST_DELAY: Duration = Duration::from_secs(120);
+
+/// Interval between two checks whether an overload has ended.
+const CALM_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
 /// Keeps the mirror current with repeated list-and-watch rounds (`store/reflector.rs`) while `leader` holds
 /// `None`. Returns when the sender of `leader` is dropped.
 pub async fn follow<L: Send + Sync + 'static>(
@@ -306,6 +313,7 @@ pub async fn follow<L: Send + Sync + 'static>(
 ) {
     let (mut pauses, mut paused) = (RestartBackoff::new(), mirror.shared.paused.subscribe());
     loop {
+        let has_led = leader.borrow().is_some();
         if leader.wait_for(Option::is_none).await.map(drop).is_err() {
             return;
         }
@@ -317,7 +325,12 @@ pub async fn follow<L: Send + Sync + 'static>(
                 continue;
             }
             () = wait_for_pause(&mut paused, true) => None,
-            end = list_and_watch(&mirror, source.as_ref()) => Some(end),
+            end = async {
+                if has_led && Safeguard::RelistWaitsForCalm.is_enabled() {
+                    drop(tokio::time::timeout(MAX_RELIST_DELAY, wait_for_calm(&mirror.shared.metrics)).await);
+                }
+                list_and_watch(&mirror, source.as_ref()).await
+            } => Some(end),
         };
         let Some(end) = end else {
             mirror.clear();
@@ -342,6 +355,13 @@ pub async fn follow<L: Send + Sync + 'static>(
     }
 }
 
+/// Waits until neither this replica nor the leader is overloaded. A takeover before that reads the store itself.
+async fn wait_for_calm(metrics: &Metrics) {
+    while metrics.lags.is_cluster_overloaded() {
+        tokio::time::sleep(CALM_POLL_INTERVAL).await;
+    }
+}
+
 async fn wait_for_pause(paused: &mut watch::Receiver<bool>, wanted: bool) {
     // This cannot fail, because the caller's mirror owns the sender.
     drop(paused.wait_for(|is_paused| *is_paused == wanted).await);
@@ -358,6 +378,10 @@ async fn wait_until_leader<L>(leader: &mut watch::Receiver<Option<L>>) {
 impl ReflectorTarget for Mirror {
     fn name(&self) -> &'static str {
         "mirror"
+    }
+
+    fn is_overloaded(&self) -> bool {
+        self.shared.metrics.lags.is_cluster_overloaded()
     }
 
     fn now(&self) -> BootTime {

@@ -334,6 +334,10 @@ impl ReflectorTarget for RouteTable {
         "route table"
     }
 
+    fn is_overloaded(&self) -> bool {
+        self.shared.metrics.lags.is_cluster_overloaded()
+    }
+
     fn now(&self) -> BootTime {
         self.shared.clock.now()
     }

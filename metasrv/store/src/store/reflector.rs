@@ -11,7 +11,7 @@
 //! | `compacted` | etcd has compacted the revision at which the watch would start | same |
 //! | `silent` | the watch sent nothing for three seconds despite a progress request every second, and a linearizable read showed a later revision or failed | next |
 //! | `behind` | the member responds, but has not reached the revision of a linearizable read within three seconds | next |
-//! | `quiet` | the store's revision has been ahead for ten seconds, and the watch has delivered no event | same |
+//! | `quiet` | the store's revision has been ahead for ten seconds, and the watch has delivered no event. Not in an overload | same |
 //! | `order` | an event is out of order | next |
 //! | `set_back` | the store's revision is below the cached one, because it was restored from a backup | same |
 //! | `taken` | the cache is gone, because a new leader has taken the mirror's state | same |
@@ -168,6 +168,11 @@ pub trait ReflectorTarget: Send + Sync {
 
     /// Updates the cache's gauges.
     fn report(&self);
+
+    /// Returns whether the cluster is overloaded. Its leader then writes little, and a list would add to the load.
+    fn is_overloaded(&self) -> bool {
+        false
+    }
 }
 
 /// The reason why a list-and-watch round ended.
@@ -388,7 +393,7 @@ impl WatchRound<'_> {
             return None;
         }
         self.awaited_revision = self.awaited_revision.or(Some((checked.revision, now)));
-        if now.since(self.last_progress_at) >= RELIST_AFTER {
+        if now.since(self.last_progress_at) >= RELIST_AFTER && !self.target.is_overloaded() {
             return Some(RestartReason::Quiet);
         }
         self.check_lag(now)

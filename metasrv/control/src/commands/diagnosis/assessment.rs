@@ -20,7 +20,7 @@ use metasrv_leader::Node;
 /// before its last command.
 const CACHE_TTL_PER_ITEM: Duration = Duration::from_micros(50);
 
-/// Maximum lifetime of a cached assessment.
+/// Maximum lifetime of a cached assessment, unless the leader sheds.
 const MAX_CACHE_TTL: Duration = Duration::from_millis(200);
 
 /// Returns the current health assessment, from the cache if that is still valid.
@@ -48,6 +48,7 @@ pub fn assess(state: &mut ControlState, now: BootTime) -> Assessment {
     }
     let assessment = describe(cx, &census, faults, Scope::Datanode, now);
     let ttl = CACHE_TTL_PER_ITEM.saturating_mul(u32::try_from(steps).unwrap_or(u32::MAX)).min(MAX_CACHE_TTL);
+    let ttl = ttl.max(cx.walk_gap() * 2);
     *cached = CachedAssessment { value: assessment.clone(), expires_at: now + ttl, settings_version };
     assessment
 }

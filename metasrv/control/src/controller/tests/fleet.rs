@@ -9,6 +9,7 @@ mod capacity;
 mod followers;
 mod impairment;
 mod machine;
+mod overload;
 mod pools;
 mod quarantine;
 mod world;

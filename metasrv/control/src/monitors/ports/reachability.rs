@@ -18,17 +18,20 @@ use metasrv_core::impairment::{DECISIVE_RUN, PortSurvey};
 use metasrv_core::time::BootTime;
 use metasrv_store::schema::event::node_event;
 
-use super::{MAX_PROBES, PROBE_TIMEOUT, Probe, ProbeOutcome, has_stream, probe_within};
+use super::{MAX_PROBES, PROBE_TIMEOUT, Probe, ProbeOutcome, ProbeStart, has_stream, probe_within};
 use crate::context::Context;
 use crate::context::tasks::Tasks;
 use metasrv_leader::Node;
 
-/// Interval between searches for due probes. With [`MAX_PROBES`], it limits the rate to 128 probes per second,
-/// so a fleet of more than 640 datanodes is probed less often.
+/// Interval between searches for due probes. With [`MAX_PROBES`], it limits the rate to 128 probes per second.
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Interval between probes of a port that works. A dead port is then in the verdict within 15 s.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Minimum interval between probes of a port that works, for each datanode of the fleet. A probe costs as much as
+/// three heartbeats, so a fleet of more than 200 datanodes is probed less often.
+const PROBE_INTERVAL_PER_NODE: Duration = Duration::from_millis(25);
 
 /// Time limit of a probe of a datanode that sends heartbeats. A busy process must not fail it.
 const SERVING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -54,7 +57,7 @@ struct Target {
 
 struct ProbeResult {
     target: Target,
-    began: BootTime,
+    began: ProbeStart,
     /// Whether the datanode was sending heartbeats when the probe began.
     was_serving: bool,
     probe: Probe,
@@ -67,7 +70,7 @@ impl ReachabilityProber {
             let survey = self.surveys.entry(result.target.node.cluster).or_default();
             apply(cx, result, survey, now);
         }
-        if now < self.next_scan {
+        if now < self.next_scan || cx.leader.is_shedding() {
             return;
         }
         self.next_scan = now + SCAN_INTERVAL;
@@ -88,18 +91,20 @@ impl ReachabilityProber {
         let priority = |node: &Node| (!is_retried(node), node.write_health.next_probe_at);
         let mut due: Vec<_> = due.map(|entry| (priority(&entry), *entry.key())).collect();
         due.sort_unstable();
+        let nodes = u32::try_from(cx.leader.nodes().len()).unwrap_or(u32::MAX);
+        let interval = PROBE_INTERVAL_PER_NODE.saturating_mul(nodes).max(PROBE_INTERVAL);
         for (_, node) in due.into_iter().take(MAX_PROBES) {
             let Some(mut entry) = cx.leader.nodes().get_mut(&node) else { continue };
             let was_serving = has_stream(&entry);
             // A datanode that returns is probed at once, which revokes the result of a false absence.
-            entry.write_health.next_probe_at = if was_serving { now + PROBE_INTERVAL } else { now };
+            entry.write_health.next_probe_at = if was_serving { now + interval } else { now };
             let target = Target { node, process: entry.holder.current(), addr: entry.addr.clone() };
-            let peers = cx.peers.clone();
+            let (peers, began) = (cx.peers.clone(), ProbeStart::new(&cx.leader, now));
             self.tasks.spawn(&cx.leader, async move {
                 // The probe of a stopped datanode must end before the next scan, which would repeat it.
                 let limit = if was_serving { SERVING_TIMEOUT } else { PROBE_TIMEOUT };
                 let probe = probe_within(&peers, &target.addr, limit).await;
-                ProbeResult { target, began: now, was_serving, probe }
+                ProbeResult { target, began, was_serving, probe }
             });
         }
     }
@@ -126,6 +131,10 @@ fn apply(cx: &Context, result: ProbeResult, survey: &mut PortSurvey, now: BootTi
     let ProbeResult { target: Target { node, process, addr }, began, was_serving, probe } = result;
     let Probe { outcome, timed_out, is_verified, expiry, tls_error } = probe;
     let leader = &cx.leader;
+    if timed_out && began.is_late(leader, now) {
+        return;
+    }
+    let ProbeStart(began, _) = began;
     let Some(mut entry) = leader.nodes().get_mut(&node) else { return };
     if entry.holder.current() != process || entry.addr != addr {
         return;

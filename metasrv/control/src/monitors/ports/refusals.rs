@@ -127,10 +127,14 @@ impl RefusalTracker {
         self.failing.get(key).is_some_and(|failing| !failing.is_unreachable)
     }
 
+    /// Returns whether a failure cannot be judged until this leader has reached some port.
+    pub(super) fn needs_reachable_port(&self) -> bool {
+        !self.has_reached_a_port && !self.failing.is_empty()
+    }
+
     /// Returns whether the port is probed even if the node is healthy or has no regions.
     pub(super) fn needs_probe(&self, key: &NodeKey, node: &Node) -> bool {
-        let may_prove_reach = !self.has_reached_a_port && !self.failing.is_empty();
-        has_stream(node) && (may_prove_reach || self.failing.contains_key(key))
+        has_stream(node) && (self.needs_reachable_port() || self.failing.contains_key(key))
     }
 
     /// Forgets the failures of processes that were replaced or have ended.

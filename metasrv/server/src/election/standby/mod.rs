@@ -37,7 +37,7 @@ use tokio::sync::watch;
 
 use super::observer::{ElectionView, KnownLeader};
 use super::probe::ProbeReply;
-pub use vote::query_suspicion;
+pub use vote::{query_lag, query_suspicion};
 
 /// Delay before monitoring resumes after an attempt to depose the leader, unless the leader changes first.
 /// The delay spares an unresponsive etcd; the leader's lease expires by itself in the meantime.
@@ -98,10 +98,20 @@ impl LeaderMonitor {
     pub fn opinion(&self, term: Term) -> Opinion {
         let now = self.clock.now();
         let oneself = self.self_probes.borrow().map(|answer| answer.received_at);
-        self.with_suspicion(|suspicion| suspicion.opinion(term, now, oneself))
+        let lags = self.metrics.lags.get();
+        self.with_suspicion(|suspicion| {
+            suspicion.set_lags(lags.leader, lags.own.peak());
+            suspicion.opinion(term, now, oneself)
+        })
     }
 
-    fn record_reply(&self, term: Term, at: BootTime) {
+    /// Returns this replica's peak lag.
+    pub fn lag(&self) -> Duration {
+        self.metrics.lags.get().own.peak()
+    }
+
+    fn record_reply(&self, term: Term, at: BootTime, lag: Duration) {
+        self.metrics.lags.update(|lags| lags.leader = lag);
         self.with_suspicion(|suspicion| suspicion.heard(term, at));
     }
 

@@ -18,8 +18,8 @@ use futures_util::stream::FuturesUnordered;
 use metasrv_base::peer::PeerConnector;
 use metasrv_core::id::Term;
 use metasrv_core::suspicion::is_majority;
-use metasrv_proto::admin::SuspectsRequest;
 use metasrv_proto::admin::replica_client::ReplicaClient;
+use metasrv_proto::admin::{SuspectsRequest, SuspectsResponse};
 use tokio::sync::watch;
 
 use super::LeaderMonitor;
@@ -56,9 +56,10 @@ async fn poll_votes(
     let mut said = false;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if let Some(ProbeReply { received_at: came_at, term: Some(term), disrupted_for }) = *answers.borrow()
+        if let Some(ProbeReply { received_at: came_at, term: Some(term), disrupted_for, lag }) =
+            *answers.borrow()
         {
-            standby.record_reply(term, came_at);
+            standby.record_reply(term, came_at, lag);
             standby.disruption.lock().inherit(disrupted_for, came_at);
         }
         let opinion = standby.opinion(leader.term);
@@ -110,9 +111,19 @@ async fn count_votes(peers: &PeerConnector, term: Term, others: Vec<String>) -> 
 
 /// Queries whether the replica at `addr` suspects the leader of `term`. Returns `None` if the call fails.
 pub async fn query_suspicion(peers: &PeerConnector, addr: &str, term: Term) -> Option<bool> {
+    Some(query(peers, addr, term).await?.suspects)
+}
+
+/// Queries the peak lag of the replica at `addr`. Returns `None` if it responds late, or is of an older version.
+pub async fn query_lag(peers: &PeerConnector, addr: &str, term: Term) -> Option<Duration> {
+    let answer = tokio::time::timeout(QUERY_TIMEOUT, query(peers, addr, term)).await.ok()??;
+    answer.lag_ms.map(Duration::from_millis)
+}
+
+async fn query(peers: &PeerConnector, addr: &str, term: Term) -> Option<SuspectsResponse> {
     let mut replica = ReplicaClient::new(peers.connect(addr).await.ok()?);
     let answer = replica.suspects(SuspectsRequest { term: term.0 }).await.ok()?;
-    Some(answer.into_inner().suspects)
+    Some(answer.into_inner())
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ use metasrv_proto::meta::mailbox_message::Payload;
 use metasrv_proto::meta::{MailboxMessage, NodeInfo};
 use metasrv_tls::dial::{Connection, Network};
 use parking_lot::Mutex;
+use tokio::io::AsyncReadExt as _;
 
 use crate::controller::ActiveLeader;
 use crate::procedures::tests::datanode::Datanode;
@@ -68,6 +69,8 @@ pub(super) struct Machine {
     pub has_clients: bool,
     /// Whether the datanode sends no heartbeats, although its stream is open.
     pub is_frozen: bool,
+    /// Whether connections to the datanode's port are left without a response.
+    pub is_port_silent: bool,
     /// Whether the leader has replied that the process's followers are ready.
     pub is_ready: bool,
 }
@@ -273,6 +276,11 @@ impl Network for Ports {
         if !self.0.running.lock().get(&id).is_some_and(|machine| machine.spec.listens) {
             return Err(std::io::ErrorKind::ConnectionRefused.into());
         }
-        Ok(Box::new(tokio::io::duplex(64).0))
+        if self.0.running.lock().get(&id).is_some_and(|machine| machine.is_port_silent) {
+            std::future::pending::<()>().await;
+        }
+        let (ours, mut theirs) = tokio::io::duplex(64);
+        tokio::spawn(async move { theirs.read(&mut [0; 64]).await });
+        Ok(Box::new(ours))
     }
 }

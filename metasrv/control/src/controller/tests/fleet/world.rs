@@ -152,6 +152,7 @@ impl World {
             failing: Vec::new(),
             has_clients: false,
             is_frozen: false,
+            is_port_silent: false,
             is_ready: false,
         };
         self.machines.running.lock().insert(id, machine);
