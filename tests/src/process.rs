@@ -172,13 +172,7 @@ impl Process {
 
     /// Processor time used so far, by the kernel's count.
     pub fn cpu_time(&self) -> Duration {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.id())).unwrap_or_default();
-        // The second field is the program's name in parentheses, which may contain blanks.
-        let after_name = stat.rsplit_once(") ").map(|(_, rest)| rest).unwrap_or_default();
-        let fields: Vec<u64> = after_name.split(' ').map(|field| field.parse().unwrap_or(0)).collect();
-        let ticks = fields.get(11).unwrap_or(&0) + fields.get(12).unwrap_or(&0);
-        // Linux counts these in hundredths of a second on every platform that we run on.
-        Duration::from_millis(ticks * 10)
+        cpu_time_of(self.id())
     }
 
     /// Memory that it holds now, in bytes.
@@ -214,6 +208,17 @@ impl Process {
         let start = lines.len().saturating_sub(LOG_TAIL);
         format!("--- the last lines of {}\n{}", self.log.display(), lines[start..].join("\n"))
     }
+}
+
+/// Returns the processor time that the process with this id has used so far.
+pub fn cpu_time_of(id: u32) -> Duration {
+    let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
+    // The second field is the program's name in parentheses, which may contain blanks.
+    let after_name = stat.rsplit_once(") ").map(|(_, rest)| rest).unwrap_or_default();
+    let fields: Vec<u64> = after_name.split(' ').map(|field| field.parse().unwrap_or(0)).collect();
+    let ticks = fields.get(11).unwrap_or(&0) + fields.get(12).unwrap_or(&0);
+    // Linux counts these in hundredths of a second on every platform that we run on.
+    Duration::from_millis(ticks * 10)
 }
 
 /// Removes the inherited `AWS_` variables from a command, and sets these.

@@ -19,6 +19,7 @@ pub mod lane;
 pub mod lease;
 pub mod limits;
 pub mod object;
+pub mod overload;
 pub mod rate;
 pub mod router;
 pub mod scale;

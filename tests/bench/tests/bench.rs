@@ -66,6 +66,13 @@ async fn the_default_settings_are_measured() {
     assert_eq!(figures_of("defaults", names).await["default_false_failovers"], 0);
 }
 
+/// Goal: starved replicas move only the regions of the killed datanode. The benchmark fails if a count misses its bound.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_overload_is_measured() {
+    figures_of("overload", ["overload_false_failovers", "overload_leader_changes", "overload_recovery_s"])
+        .await;
+}
+
 /// Goal: a silent node is suspected, and bad datagrams move nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn silence_and_a_bad_network_are_measured() {

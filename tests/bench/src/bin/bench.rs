@@ -5,6 +5,7 @@
 //! | `steady` | a steady heartbeat beside a bare echo, a lease in etcd, a session in ZooKeeper; memory; load of etcd | `steady.rs` |
 //! | `balance` | steady heartbeats of an even fleet, with balancing on and off in turns | `balance.rs` |
 //! | `defaults` | the cost of busy datanodes with default settings, at two sizes and in both modes; bytes put into etcd | `defaults.rs` |
+//! | `overload` | replicas, and then datanodes too, get half of the CPU time that they need | `overload.rs` |
 //! | `silence`, `lossy` | how soon a silent node is suspected; ten minutes of bad datagrams | `silence.rs` |
 //! | `storm` | a cold start with a million routes; a leader is killed under ten thousand nodes | `storm.rs` |
 //! | `router` | keys that a frontend's router finds a second; puts through it beside puts to a known address | `router.rs` |
@@ -27,7 +28,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use metasrv_bench::{balance, console, defaults, keyspace, limits, router, silence, steady, storm};
+use metasrv_bench::{balance, console, defaults, keyspace, limits, overload, router, silence, steady, storm};
 use metasrv_proto::admin::CreateRegionsRequest;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::figures::Figures;
@@ -50,15 +51,17 @@ struct Options {
     /// A few nodes for a few seconds: whether it works, not how well.
     #[arg(long)]
     quick: bool,
-    /// Only these parts: steady, balance, defaults, silence, lossy, storm, router, keyspace, console, object, shard, sidecar, streams, leaders
+    /// Only these parts: steady, balance, defaults, overload, silence, lossy, storm, router, keyspace, console, object, shard, sidecar, streams, leaders
     #[arg(long, value_delimiter = ',', value_name = "PART,…")]
     only: Vec<Part>,
-    /// So many nodes in the parts steady, balance, defaults and storm, in the place of 10,000; console, silence and lossy take at most 1,000
+    /// So many nodes in the parts steady, balance, defaults and storm, in the place of 10,000; overload has 3,000 without it; console, silence and lossy take at most 1,000
     #[arg(long)]
     nodes: Option<u64>,
     /// The figures go to figures/NAME.json in the target directory
     #[arg(long, default_value = "bench")]
     name: String,
+    #[command(flatten)]
+    overload: overload::Options,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -66,6 +69,7 @@ enum Part {
     Steady,
     Balance,
     Defaults,
+    Overload,
     Silence,
     Lossy,
     Storm,
@@ -122,6 +126,7 @@ fn main() -> Result<(), String> {
 }
 
 async fn run(options: Options) -> Result<(), String> {
+    overload::run_as_fleet(&options.overload).await;
     let _awake = machine::stay_awake();
     let (scale, mut size) =
         if options.quick { (QUICK, metasrv_bench::QUICK) } else { (FULL, metasrv_bench::FULL) };
@@ -148,6 +153,10 @@ async fn run(options: Options) -> Result<(), String> {
     }
     if is_wanted(Part::Defaults) {
         defaults::run(tenth.min(size.nodes), size, &mut figures).await;
+    }
+    if is_wanted(Part::Overload) {
+        let nodes = options.nodes.unwrap_or(overload::NODES).min(size.nodes);
+        overload::run(size.with_nodes(nodes), &options.overload, &mut figures).await?;
     }
     if is_wanted(Part::Silence) {
         silence::silence(size, &mut figures).await;

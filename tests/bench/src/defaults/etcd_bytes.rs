@@ -6,7 +6,7 @@ use futures_util::future::try_join_all;
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{GetRequest, PutRequest};
 
-use super::{REGIONS, WRITABLE};
+use super::world::{REGIONS, WRITABLE};
 use crate::{Goal, judge};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::figures::Figures;

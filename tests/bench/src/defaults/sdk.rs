@@ -1,37 +1,48 @@
 //! Busy datanodes on the real SDK, against which the simulated ones are checked.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use datanode::prelude::*;
 use metasrv_tests::advertised::open_addr;
 use metasrv_tests::load::node::BUSY_READS;
-use metasrv_tests::replica::Replica;
 
-/// Starts the datanodes with the ids from 1 to `nodes`, with the SDK's default options.
-pub fn start(nodes: u64, replicas: &[Replica]) -> Vec<HeartbeatTask> {
-    let peers: Vec<String> = replicas.iter().map(Replica::addr).collect();
+/// The state of a fleet's regions, from the SDK's calls of `set_role`.
+#[derive(Default)]
+pub struct Roles {
+    /// Whether the datanodes stop writing when a lease expires, also in fencing mode.
+    pub needs_leases: bool,
+    /// Number of writable regions.
+    pub writable: AtomicU64,
+    /// Number of times that a region's lease has expired.
+    pub expired: AtomicU64,
+}
+
+/// Starts the datanodes with these ids, with the SDK's default options.
+pub fn start(ids: impl Iterator<Item = u64>, peers: &[String], roles: &Arc<Roles>) -> Vec<HeartbeatTask> {
     let start = |id| {
-        let client = MetaClient::try_new(MetaClientConfig::new(&peers, Role::Datanode, id));
-        let regions = Arc::new(BusyRegions::default());
+        let client = MetaClient::try_new(MetaClientConfig::new(peers, Role::Datanode, id));
+        let regions = Arc::new(BusyRegions { roles: Arc::clone(roles), ..BusyRegions::default() });
         let options = HeartbeatTaskOptions::new(client.expect("addresses of replicas"), open_addr(), regions);
         let task = HeartbeatTask::try_new(options).expect("valid options");
         task.start();
         task
     };
-    (1..=nodes).map(start).collect()
+    ids.map(start).collect()
 }
 
 /// Regions without data, which report reads in every second heartbeat.
 #[derive(Default)]
 struct BusyRegions {
-    open: Mutex<BTreeSet<RegionId>>,
+    /// Whether each open region is writable.
+    open: Mutex<BTreeMap<RegionId, bool>>,
+    roles: Arc<Roles>,
     reports: AtomicU64,
 }
 
 impl BusyRegions {
-    fn lock(&self) -> MutexGuard<'_, BTreeSet<RegionId>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<RegionId, bool>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -39,12 +50,13 @@ impl BusyRegions {
 #[async_trait]
 impl RegionServer for BusyRegions {
     async fn open(&self, region: RegionId, _: OpenOptions) -> Result<(), RegionError> {
-        self.lock().insert(region);
+        self.lock().entry(region).or_default();
         Ok(())
     }
 
     async fn close(&self, region: RegionId) -> Result<(), RegionError> {
-        self.lock().remove(&region);
+        let was_writable = self.lock().remove(&region).unwrap_or_default();
+        self.roles.writable.fetch_sub(was_writable.into(), Ordering::Relaxed);
         Ok(())
     }
 
@@ -52,7 +64,18 @@ impl RegionServer for BusyRegions {
         Ok(())
     }
 
-    async fn set_role(&self, _: RegionId, _: Epoch, _: RegionRole) {}
+    async fn set_role(&self, region: RegionId, _: Epoch, role: RegionRole) {
+        let is_writable = role == RegionRole::Leader;
+        let Some(was_writable) = self.lock().get_mut(&region).map(|it| std::mem::replace(it, is_writable))
+        else {
+            return;
+        };
+        self.roles.writable.fetch_add(is_writable.into(), Ordering::Relaxed);
+        self.roles.writable.fetch_sub(was_writable.into(), Ordering::Relaxed);
+        self.roles
+            .expired
+            .fetch_add((was_writable && role == RegionRole::Follower).into(), Ordering::Relaxed);
+    }
 
     fn stats(&self) -> Vec<RegionStat> {
         let report = self.reports.fetch_add(1, Ordering::Relaxed);
@@ -63,7 +86,7 @@ impl RegionServer for BusyRegions {
             approximate_bytes: 4 << 20,
             engine: "mito".to_owned(),
         };
-        self.lock().iter().map(stat).collect()
+        self.lock().keys().map(stat).collect()
     }
 
     fn storage(&self) -> Option<Storage> {
@@ -71,6 +94,6 @@ impl RegionServer for BusyRegions {
     }
 
     fn writes_until_refused(&self) -> bool {
-        true
+        !self.roles.needs_leases
     }
 }
