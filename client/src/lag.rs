@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use metasrv_core::overload::PROMPT;
 
-/// The lag that a first timeout indicates. It doubles with each further one.
-const TIMEOUT_LAG: Duration = Duration::from_millis(500);
+/// The lag that a first timeout indicates, and the lag that further ones do. Responses may be lost rather than slow, and
+/// a node whose handshakes are a lease apart would lose its regions.
+const TIMEOUT_LAGS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(1));
 
 /// Maximum lag that counts. A lease does not survive a longer one.
 const MAX_LAG: Duration = Duration::from_secs(2);
@@ -46,7 +47,8 @@ impl ObservedLag {
 
     /// Records that a handshake or a stream was abandoned for lack of a response.
     pub(crate) fn record_timeout(&self) {
-        self.set(TIMEOUT_LAG.max(self.get() * 2));
+        let lag = self.get();
+        self.set((lag * 2).clamp(TIMEOUT_LAGS.0, TIMEOUT_LAGS.1).max(lag));
     }
 
     /// Returns the time to add to the timeout of one round trip. It is zero while responses are prompt.
@@ -69,14 +71,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_allowance_doubles_with_timeouts_and_ends_with_prompt_responses() {
+    fn the_allowance_grows_with_timeouts_and_ends_with_prompt_responses() {
         let lag = ObservedLag::default();
         lag.record_response(Duration::from_millis(49));
         assert_eq!(lag.allowance(), Duration::ZERO);
-        for seconds in [1, 2, 4, 4] {
+        for seconds in [1, 2, 2] {
             lag.record_timeout();
             assert_eq!(lag.allowance(), Duration::from_secs(seconds));
         }
+        lag.record_response(Duration::from_secs(3));
+        lag.record_timeout();
+        assert_eq!(lag.allowance(), Duration::from_secs(4));
         for millis in [2_000, 1_000, 500, 250, 124, 0] {
             lag.record_response(Duration::from_millis(1));
             assert_eq!(lag.allowance(), Duration::from_millis(millis));

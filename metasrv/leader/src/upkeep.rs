@@ -32,16 +32,22 @@ pub struct StoredLease {
     hash: u32,
     /// Number of due writes that may still be skipped.
     skips_left: u8,
-    /// The factor from which `skips_left` was computed.
+    /// The factor from which `skips_left` was computed. 0 before the first write.
     slowdown: u8,
 }
 
 impl StoredLease {
-    /// Returns the state after a write. A new factor spreads the nodes again, so that their writes do not all pause together.
+    /// Returns a state whose skips depend on the node's id, so that the writes of a fleet do not all pause together.
+    fn spread(key: &NodeKey, hash: u32, slowdown: u8) -> StoredLease {
+        StoredLease { hash, skips_left: (key.id.0 % u64::from(slowdown)) as u8, slowdown }
+    }
+
+    /// Returns the state after a write. A changed factor spreads the nodes again.
     fn after(self, key: &NodeKey, hash: u32, slowdown: u8) -> StoredLease {
-        let skips_left =
-            if slowdown == self.slowdown { slowdown - 1 } else { (key.id.0 % u64::from(slowdown)) as u8 };
-        StoredLease { hash, skips_left, slowdown }
+        if self.slowdown != 0 && self.slowdown != slowdown {
+            return StoredLease::spread(key, hash, slowdown);
+        }
+        StoredLease { hash, skips_left: slowdown - 1, slowdown }
     }
 }
 
@@ -71,8 +77,7 @@ impl Leader {
         let is_first = !std::mem::replace(&mut node.seen_in_term, true);
         if is_first && node.lease_record_term > Term(0) {
             node.lease_due_at = now + stagger_offset(*key, period);
-            node.stored_lease =
-                StoredLease::default().after(key, content_hash(node), self.slowdown(REFRESHED_NODES));
+            node.stored_lease = StoredLease::spread(key, content_hash(node), self.slowdown(REFRESHED_NODES));
         }
         if !is_urgent && now < node.lease_due_at {
             return;

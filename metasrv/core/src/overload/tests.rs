@@ -1,3 +1,5 @@
+//! Tests of the onset and end of shedding, and of the hand-over.
+
 use super::*;
 
 fn ms(millis: u64) -> Duration {
