@@ -2,7 +2,7 @@
 //! transport error, instead of relying on it to recover.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use metasrv_tls::{DeferredClose, Dialer};
@@ -12,6 +12,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::config::{KeepAlive, Timeouts, parse_address};
 use crate::error::{ClientError, TransportFailure, describe, sent_by_peer};
+use crate::lag::ObservedLag;
 use crate::probe::{ConnectionFault, PROBE_TIMEOUT};
 
 /// Maximum number of cached connections. A cluster has only a few replicas, so more addresses can come only
@@ -24,6 +25,7 @@ const PROBE_LIFETIME: Duration = Duration::from_secs(2);
 /// A pool of connections to metasrv replicas, keyed by address.
 pub(crate) struct ChannelPool {
     connect_timeout: Duration,
+    lag: Arc<ObservedLag>,
     keep_alive: KeepAlive,
     dialer: Dialer,
     cached: Mutex<ChannelMap>,
@@ -49,9 +51,19 @@ pub(crate) struct PooledChannel {
 }
 
 impl ChannelPool {
-    pub(crate) fn new(timeouts: Timeouts, keep_alive: KeepAlive, dialer: Dialer) -> ChannelPool {
+    pub(crate) fn new(
+        timeouts: Timeouts,
+        lag: Arc<ObservedLag>,
+        keep_alive: KeepAlive,
+        dialer: Dialer,
+    ) -> ChannelPool {
         let (cached, faults) = (Mutex::default(), Mutex::default());
-        ChannelPool { connect_timeout: timeouts.connect, keep_alive, dialer, cached, faults }
+        ChannelPool { connect_timeout: timeouts.connect, lag, keep_alive, dialer, cached, faults }
+    }
+
+    /// Returns the timeout for a new connection. It includes the TLS handshake, which a busy replica delays.
+    fn connect_timeout(&self) -> Duration {
+        self.connect_timeout + self.lag.allowance()
     }
 
     /// Describes why a call to `addr` failed. Probes the address if the status shows only a symptom.
@@ -125,13 +137,14 @@ impl ChannelPool {
     async fn open(&self, addr: &str, rest: &DeferredClose) -> Result<Channel, ClientError> {
         let endpoint = self.endpoint(addr)?;
         let failed = |why: String| ClientError::Transport { addr: addr.to_owned(), why };
-        match tokio::time::timeout(self.connect_timeout, self.dialer.connected(&endpoint, rest)).await {
+        let limit = self.connect_timeout();
+        match tokio::time::timeout(limit, self.dialer.connected(&endpoint, rest)).await {
             Ok(Ok(channel)) => Ok(channel),
             Ok(Err(error)) => {
                 let failure = TransportFailure::from_error(&error);
                 Err(failed(self.find_cause(addr, failure).await))
             }
-            Err(_) => Err(failed(format!("the connection timed out after {:?}", self.connect_timeout))),
+            Err(_) => Err(failed(format!("the connection timed out after {limit:?}"))),
         }
     }
 
@@ -150,7 +163,7 @@ impl ChannelPool {
         let endpoint = Endpoint::from_shared(format!("{scheme}://{authority}"))
             .map_err(|error| failed(root_cause(&error)))?;
         Ok(endpoint
-            .connect_timeout(self.connect_timeout)
+            .connect_timeout(self.connect_timeout())
             .tcp_nodelay(true)
             .http2_keep_alive_interval(self.keep_alive.interval)
             .keep_alive_timeout(self.keep_alive.timeout))

@@ -42,7 +42,7 @@ struct Inner {
     member_id: AtomicU64,
     lower_terms_refused: AtomicU64,
     suspicions: AtomicU64,
-    lag: ObservedLag,
+    lag: Arc<ObservedLag>,
 }
 
 /// The state of leader discovery, learned from the replicas' responses.
@@ -89,8 +89,8 @@ impl MetaClient {
     /// [`ConfigError`], which lists every invalid field.
     pub fn try_new(config: MetaClientConfig) -> Result<MetaClient, ConfigError> {
         let peers = config.validate()?;
-        let channels =
-            ChannelPool::new(config.timeouts, config.keep_alive, config.dialer.secured(config.tls.clone()));
+        let (lag, dialer) = (Arc::default(), config.dialer.secured(config.tls.clone()));
+        let channels = ChannelPool::new(config.timeouts, Arc::clone(&lag), config.keep_alive, dialer);
         let known = DiscoveryState { installation: config.installation, ..DiscoveryState::default() };
         let member_id = AtomicU64::new(config.member_id);
         let inner = Inner {
@@ -101,7 +101,7 @@ impl MetaClient {
             member_id,
             lower_terms_refused: AtomicU64::new(0),
             suspicions: AtomicU64::new(0),
-            lag: ObservedLag::default(),
+            lag,
         };
         Ok(MetaClient { inner: Arc::new(inner) })
     }

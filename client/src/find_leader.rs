@@ -66,7 +66,7 @@ impl MetaClient {
     ///
     /// A round takes at most the `ask` timeout plus a stagger delay for each further replica. If the previous
     /// round found no leader, it takes at most the `ask` timeout per replica. So it does while heartbeats are slow, which
-    /// also lengthens that timeout by up to 4 s.
+    /// also lengthens that timeout.
     ///
     /// # Errors
     /// [`ClientError::NoLeader`] or [`ClientError::NobodyReachable`].
@@ -108,25 +108,37 @@ impl MetaClient {
     /// response deadline, to give `present` time to respond.
     pub(crate) async fn wait_for_other_leader(&self, present: &Leader) -> Leader {
         tokio::time::sleep(self.lag().deadline(self.config().timeouts.response)).await;
-        self.poll_other_replicas(present, |found| found != present).await
+        // The order stays random, because the connected standby may hang too.
+        self.poll_replicas(self.other_replicas(present), present, |found| found != present).await
     }
 
     /// Waits until a leader with a higher term than `suspected` is found, and caches it.
     pub(crate) async fn wait_for_higher_term(&self, suspected: &Leader) -> Leader {
         // Add jitter, because the response deadlines of many nodes can expire at the same moment.
         tokio::time::sleep(self.config().stagger.mul_f64(rand::random_range(0.0..=1.0))).await;
-        self.poll_other_replicas(suspected, |found| found.term > suspected.term).await
+        let mut others = self.other_replicas(suspected);
+        others.sort_by_key(|peer| !self.channels().contains(peer));
+        self.poll_replicas(others, suspected, |found| found.term > suspected.term).await
     }
 
-    /// Polls the replicas other than `present` until one names a leader that satisfies `wanted`.
-    async fn poll_other_replicas(&self, present: &Leader, wanted: impl Fn(&Leader) -> bool) -> Leader {
-        let (mut waits, mut polls) = (LEADER_POLL_BACKOFF.start(), 0);
-        let mut others: Vec<String> =
-            self.peers().iter().filter(|peer| **peer != present.addr).cloned().collect();
-        if others.is_empty() {
-            others = self.peers().to_vec();
+    /// Returns the replicas other than `present` in random order, or the only replica.
+    fn other_replicas(&self, present: &Leader) -> Vec<String> {
+        let mut others = self.peers().to_vec();
+        if others.len() > 1 {
+            others.retain(|peer| *peer != present.addr);
         }
-        others.sort_by_key(|peer| !self.channels().contains(peer));
+        others.shuffle(&mut rand::rng());
+        others
+    }
+
+    /// Polls `others` until one names a leader that satisfies `wanted`.
+    async fn poll_replicas(
+        &self,
+        others: Vec<String>,
+        present: &Leader,
+        wanted: impl Fn(&Leader) -> bool,
+    ) -> Leader {
+        let (mut waits, mut polls) = (LEADER_POLL_BACKOFF.start(), 0);
         loop {
             // Busy replicas get long polls on the open connection. The others are tried too, because that replica may be
             // cut off from the store.
@@ -224,7 +236,8 @@ impl MetaClient {
     }
 
     async fn query_with_timeout(&self, peer: String, failed_term: u64) -> (String, DiscoveryReply) {
-        let limit = self.ask_timeout();
+        // The standbys are slow too when a crowd queries them, and each timeout costs them a new connection.
+        let limit = self.ask_timeout() + self.lag().leaders_deadline();
         let answer = match tokio::time::timeout(limit, self.query_replica(&peer, failed_term)).await {
             Ok(answer) => answer,
             Err(_) => {

@@ -33,9 +33,9 @@ impl MetaClient {
     /// datanode SDK manage their streams themselves.
     ///
     /// # Errors
-    /// Fails within the `handshake` timeout, or earlier if another replica becomes leader. The timeout is up to 4 s
-    /// longer if earlier responses were slow or missing. After a failure,
-    /// the next call follows the replica's redirect, or discovers the leader again.
+    /// Fails within the `handshake` timeout, or earlier if another replica becomes leader. The timeout is longer
+    /// in a large fleet, and if earlier responses were slow or missing. After a failure, the next call follows the replica's redirect,
+    /// or discovers the leader again. In a large fleet, it retries the same leader after a timeout.
     pub async fn heartbeat(
         &self,
         mut handshake: HeartbeatRequest,
@@ -51,9 +51,14 @@ impl MetaClient {
             },
         };
         let lent = self.channels().get(&leader.addr)?;
+        let limit = self.config().timeouts.handshake + self.lag().allowance() + self.lag().leaders_deadline();
         let opened = tokio::select! {
             biased;
             opened = self.open_stream(&leader, &lent, handshake) => opened,
+            () = tokio::time::sleep(limit) => {
+                let why = format!("no response to the handshake within {limit:?}");
+                return Err(self.abandon_stream(&leader, &lent, why));
+            }
             other = self.wait_for_other_leader(&leader) => {
                 self.channels().evict(&lent);
                 return Err(ClientError::LeaderChanged { addr: other.addr, term: other.term });
@@ -71,16 +76,7 @@ impl MetaClient {
         lent: &PooledChannel,
         handshake: HeartbeatRequest,
     ) -> Result<(HeartbeatSender, HeartbeatStream), ClientError> {
-        let limit = self.config().timeouts.handshake + self.lag().allowance();
-        let (sender, mut stream) =
-            match tokio::time::timeout(limit, self.perform_handshake(leader, lent, handshake)).await {
-                Ok(opened) => opened?,
-                Err(_) => {
-                    self.lag().record_timeout();
-                    let why = format!("no response to the handshake within {limit:?}");
-                    return Err(ClientError::Transport { addr: leader.addr.clone(), why });
-                }
-            };
+        let (sender, mut stream) = self.perform_handshake(leader, lent, handshake).await?;
         stream.leader.term = stream.leader.term.max(self.highest_term());
         self.set_leader(stream.leader.clone());
         debug!(leader = leader.addr, term = stream.leader.term, "heartbeat stream opened");
@@ -125,6 +121,19 @@ impl MetaClient {
         stream.capabilities.clone_from(&first.capabilities);
         stream.first = Some(first);
         Ok((sender, stream))
+    }
+
+    /// Evicts the connection of a stream that has timed out, and returns the stream's error.
+    ///
+    /// A node in a crowd keeps the leader, and polls the standbys beside its next handshake. During discovery it would wait
+    /// at standbys that may be overloaded too, and a leader that has caught up would count that time as silence.
+    pub(crate) fn abandon_stream(&self, leader: &Leader, lent: &PooledChannel, why: String) -> ClientError {
+        self.lag().record_timeout();
+        self.channels().evict(lent);
+        if !self.lag().is_in_crowd() {
+            self.forget_leader(leader);
+        }
+        ClientError::Transport { addr: leader.addr.clone(), why }
     }
 
     /// Updates the cached leader and the connection pool after a stream has failed with `error`.

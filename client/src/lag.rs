@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use metasrv_core::overload::PROMPT;
 
-/// The lag that a first timeout indicates, and the lag that further ones do. Responses may be lost rather than slow, and
-/// a node whose handshakes are a lease apart would lose its regions.
+/// The lag that a first timeout indicates, and the lag that further ones do outside a crowd. Responses may be lost rather
+/// than slow, and a node whose handshakes are a lease apart would lose its regions.
 const TIMEOUT_LAGS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(1));
 
-/// Maximum lag that counts. A lease does not survive a longer one.
-const MAX_LAG: Duration = Duration::from_secs(2);
+/// Maximum lag that counts.
+const MAX_LAG: Duration = Duration::from_secs(4);
 
 /// What a client knows about the speed of the leader's responses.
 #[derive(Default, Debug)]
@@ -32,7 +32,17 @@ impl ObservedLag {
 
     /// Returns the time after which a leader without a response is suspected, given the client's own deadline.
     pub(crate) fn deadline(&self, own: Duration) -> Duration {
-        Duration::from_millis(self.deadline_ms.load(Ordering::Relaxed)).max(own + self.allowance())
+        self.leaders_deadline().max(own) + self.allowance()
+    }
+
+    /// Returns the minimum response deadline that the leader has set, or zero.
+    pub(crate) fn leaders_deadline(&self) -> Duration {
+        Duration::from_millis(self.deadline_ms.load(Ordering::Relaxed))
+    }
+
+    /// Returns whether the node is one of a *crowd*: so many that their retries would overload the replicas.
+    pub(crate) fn is_in_crowd(&self) -> bool {
+        !self.leaders_deadline().is_zero()
     }
 
     /// Returns whether the replicas are busy, so that queries of them must be few.
@@ -47,8 +57,8 @@ impl ObservedLag {
 
     /// Records that a handshake or a stream was abandoned for lack of a response.
     pub(crate) fn record_timeout(&self) {
-        let lag = self.get();
-        self.set((lag * 2).clamp(TIMEOUT_LAGS.0, TIMEOUT_LAGS.1).max(lag));
+        let (lag, most) = (self.get(), if self.is_in_crowd() { MAX_LAG } else { TIMEOUT_LAGS.1 });
+        self.set((lag * 2).clamp(TIMEOUT_LAGS.0, most).max(lag));
     }
 
     /// Returns the time to add to the timeout of one round trip. It is zero while responses are prompt.
@@ -79,10 +89,12 @@ mod tests {
             lag.record_timeout();
             assert_eq!(lag.allowance(), Duration::from_secs(seconds));
         }
-        lag.record_response(Duration::from_secs(3));
-        lag.record_timeout();
-        assert_eq!(lag.allowance(), Duration::from_secs(4));
-        for millis in [2_000, 1_000, 500, 250, 124, 0] {
+        lag.set_deadline(1_000);
+        for seconds in [4, 8, 8] {
+            lag.record_timeout();
+            assert_eq!(lag.allowance(), Duration::from_secs(seconds));
+        }
+        for millis in [4_000, 2_000, 1_000, 500, 250, 124, 0] {
             lag.record_response(Duration::from_millis(1));
             assert_eq!(lag.allowance(), Duration::from_millis(millis));
         }

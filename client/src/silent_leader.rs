@@ -93,11 +93,8 @@ impl Suspicion {
                         limit = ?patience.limit,
                         "disconnecting from an unresponsive metasrv leader"
                     );
-                    self.client.lag().record_timeout();
                     let why = format!("the leader has not responded for {:.1?}", sent.elapsed());
-                    let error = ClientError::Transport { addr: addr.clone(), why };
-                    self.client.handle_stream_error(&error, &self.leader, &self.connection);
-                    return error;
+                    return self.client.abandon_stream(&self.leader, &self.connection, why);
                 }
             }
         }

@@ -3,9 +3,13 @@
 
 use std::time::Duration;
 
-use metasrv_proto::admin::{CordonNodeRequest, CreateRegionsRequest, TransferLeadershipRequest};
+use metasrv_proto::admin::replica_client::ReplicaClient;
+use metasrv_proto::admin::{
+    CordonNodeRequest, CreateRegionsRequest, SuspectsRequest, TransferLeadershipRequest,
+};
 use metasrv_tests::cluster::{Cluster, Leadership};
 use metasrv_tests::fleet::Fleet;
+use metasrv_tests::replica::channel;
 use metasrv_tests::wait::{eventually, throughout};
 use rustix::process::Signal;
 use tonic::Code;
@@ -68,6 +72,29 @@ async fn a_leader_that_hangs_is_deposed_by_a_majority() {
     changes_nothing(&cluster, leader, next).await;
     let after = cluster.regions(next.replica).await.unwrap();
     assert_eq!(places(&after), places(&before));
+}
+
+/// Goal: the standbys keep a leader that answers no probe for as long as it reports progress. Method: SIGSTOP, and the test
+/// reports in the leader's place. Afterwards it reports for another term.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_reports_progress_is_kept() {
+    let (cluster, _fleet, leader) = started().await;
+    let mut standbys = cluster.addrs();
+    standbys.remove(leader.replica);
+    let report = async |term| {
+        let mut watched = Vec::new();
+        for addr in &standbys {
+            let request = SuspectsRequest { term, leader_lag_ms: 500 };
+            watched
+                .push(ReplicaClient::new(channel(addr)).suspects(request).await.unwrap().into_inner().term);
+        }
+        if watched == [leader.term; 2] { Ok(()) } else { Err(format!("they watch the terms {watched:?}")) }
+    };
+    eventually(LONG, "both standbys watch the leader", async || report(leader.term).await).await;
+    cluster.replicas[leader.replica].process().signal(Signal::STOP);
+    throughout(Duration::from_secs(4), "the leader is kept", async || report(leader.term).await).await;
+    let is_deposed = async || report(leader.term + 100).await.err().ok_or_else(|| "it leads".to_owned());
+    eventually(LONG, "the leader is deposed", is_deposed).await;
 }
 
 /// Goal: a leader whose control loop stands still, while the rest of it goes on answering, is deposed just so. Method:

@@ -136,3 +136,27 @@ async fn deadline_and_limit_count_from_the_oldest_unanswered_request() {
     assert!(after >= 2 * second && after < 2 * second + Duration::from_millis(10), "{after:?}");
     assert_eq!((client.suspicions(), client.leader()), (1, None), "who leads is asked anew");
 }
+
+/// Checks that a node in a crowd retries a silent leader without discovery, and still finds its successor.
+#[tokio::test]
+async fn a_node_in_a_crowd_stays_with_a_silent_leader_until_it_has_a_successor() {
+    let (mut old, new) = (FakeMetasrv::start().await, FakeMetasrv::start().await);
+    new.set_leader(Some((&old.addr, 1)));
+    let client = client([old.addr.as_str(), &new.addr]);
+    let (mut sender, stream, _theirs) = opened(&client, &mut old, 1).await;
+    client.lag().set_deadline(50);
+    sender.send(HeartbeatRequest::default()).await.expect("sent");
+    let error =
+        within("the stream is closed", stream.suspicion().confirmed(Duration::from_millis(100))).await;
+    assert!(matches!(error, ClientError::Transport { .. }), "{error}");
+    assert_eq!(client.leader(), Some(Leader { addr: old.addr.clone(), term: 1 }));
+    let asked = old.leader_queries();
+    let depose = async {
+        let unanswered = old.stream().await;
+        new.set_leader(Some((&new.addr, 2)));
+        unanswered
+    };
+    let (opened, _theirs) = tokio::join!(client.heartbeat(HeartbeatRequest::default()), depose);
+    assert!(matches!(opened.err(), Some(ClientError::LeaderChanged { term: 2, .. })));
+    assert_eq!(old.leader_queries(), asked);
+}

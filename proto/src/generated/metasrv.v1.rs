@@ -6339,6 +6339,10 @@ pub mod key_value_stream_server {
 pub struct SuspectsRequest {
     #[prost(uint64, tag = "1")]
     pub term: u64,
+    /// Set only by the leader of that term, while it makes progress through a backlog: its lag. The request then counts
+    /// as a reply to a probe.
+    #[prost(uint64, tag = "2")]
+    pub leader_lag_ms: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SuspectsResponse {

@@ -1,27 +1,75 @@
-//! Hands leadership over if the leader stays far behind its input, and a standby is likely to do better.
+//! Decides who leads in an overload. A leader that is behind its input reports its progress to the standbys, so that they
+//! keep it. It hands over if it stays far behind, and a standby is likely to do better.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use metasrv_control::ActiveLeader;
 use metasrv_core::election::Leave;
-use metasrv_core::overload::Relief;
+use metasrv_core::guard::Safeguard;
+use metasrv_core::overload::{BEHIND, Relief};
 use metasrv_leader::Candidate;
 use tokio::sync::watch;
 
 use super::handle::ElectionHandle;
 use super::observer::ElectionView;
-use super::standby::query_lag;
+use super::probe::PROBE_INTERVAL;
+use super::standby::{query_lag, report_progress};
 
-/// Interval between observations of the leader's lag.
+/// Interval between observations of the leader's lag, and between reports of progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Tracks the lag of each leader, and applies [`Relief`] while this replica leads. Never returns.
+type Leading = watch::Receiver<Option<Arc<ActiveLeader>>>;
+
+/// Reports progress and hands over, whenever this replica leads. Never returns.
 pub async fn watch(
     candidate: Candidate,
     election: ElectionHandle,
-    leader: watch::Receiver<Option<Arc<ActiveLeader>>>,
+    leader: Leading,
     view: watch::Receiver<ElectionView>,
+) {
+    tokio::join!(
+        report(&candidate, &election, &leader, &view),
+        relieve(&candidate, &election, &leader, &view)
+    );
+}
+
+/// Tells the standbys of progress through a backlog. Their probes wait behind that backlog, so a sudden overload would
+/// look like a hang before any reply could carry the lag.
+async fn report(
+    candidate: &Candidate,
+    election: &ElectionHandle,
+    leader: &Leading,
+    view: &watch::Receiver<ElectionView>,
+) {
+    let mut reported = None;
+    loop {
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        let lags = candidate.metrics.lags.get();
+        let lag = lags.own.latest().max(lags.own.peak());
+        let has_progressed = std::mem::replace(&mut reported, lags.progress_at) < lags.progress_at;
+        let is_due = lag >= BEHIND && has_progressed && Safeguard::SlowLeaderGetsTime.is_enabled();
+        let Some(term) = leader.borrow().as_ref().map(|leader| leader.term()) else { continue };
+        if is_due && election.check_responsive(lag).is_ok() {
+            let standbys = standby_addrs(&view.borrow());
+            let reports = standbys.iter().map(|addr| report_progress(&candidate.peers, addr, term, lag));
+            tokio::join!(join_all(reports), tokio::time::sleep(POLL_INTERVAL));
+        }
+    }
+}
+
+fn standby_addrs(view: &ElectionView) -> Vec<String> {
+    let addrs = view.members.iter().map(|member| member.addr.clone());
+    addrs.filter(|addr| Some(addr) != view.own_addr.as_ref()).collect()
+}
+
+/// Tracks the lag of each leader, and applies [`Relief`] while this replica leads.
+async fn relieve(
+    candidate: &Candidate,
+    election: &ElectionHandle,
+    leader: &Leading,
+    view: &watch::Receiver<ElectionView>,
 ) {
     let (mut relief, Candidate { clock, metrics, peers, .. }) = (Relief::default(), candidate);
     loop {
@@ -35,7 +83,7 @@ pub async fn watch(
         relief.observe(term, lag, now);
         let standby = view.borrow().standby().map(str::to_owned);
         if let Some(standby) = standby.filter(|_| own_term.is_some() && relief.is_wanted(now))
-            && let Some(standby_lag) = query_lag(&peers, &standby, term).await
+            && let Some(standby_lag) = query_lag(peers, &standby, term).await
             && relief.should_hand_over(standby_lag, now)
         {
             tracing::warn!(%term, ?lag, standby, "handing over, because this leader is overloaded and the standby is not");

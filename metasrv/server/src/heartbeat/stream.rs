@@ -19,7 +19,7 @@ use metasrv_leader::{Leader, ProcessStatus};
 use metasrv_proto::code;
 use metasrv_proto::meta::{HeartbeatConfig, HeartbeatRequest, HeartbeatResponse};
 use tokio::sync::watch;
-use tonic::Status;
+use tonic::{Code, Status};
 use tracing::Instrument as _;
 
 use super::admission;
@@ -128,7 +128,7 @@ impl NodeStream {
         self.finished = true;
         let node = self.session.as_ref().map(|session| session.node.to_string());
         if let (StreamEnd::Refused(status), Some(session)) = (&end, &self.session)
-            && status.code() != tonic::Code::Aborted
+            && status.code() != Code::Aborted
         {
             record_refusal(&session.leader, &session.node, status.message());
         }
@@ -137,7 +137,11 @@ impl NodeStream {
         match end {
             StreamEnd::Closed => None,
             StreamEnd::Refused(status) => {
-                tracing::warn!(node, code = ?status.code(), why = status.message(), "heartbeat refused");
+                // These two follow from an overload, for each node.
+                let is_routine = matches!(status.code(), Code::Aborted | Code::DeadlineExceeded);
+                if !(is_routine && self.shared.metrics.lags.is_shedding()) {
+                    tracing::warn!(node, code = ?status.code(), why = status.message(), "heartbeat refused");
+                }
                 let reason = stream_close::metric_label(&status);
                 self.shared.metrics.heartbeat_refused.with_label_values(&[reason]).inc();
                 Some(Err(status))

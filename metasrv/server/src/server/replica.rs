@@ -2,6 +2,7 @@
 //! election queue.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use metasrv_core::election::Leave;
 use metasrv_core::id::Term;
@@ -31,7 +32,11 @@ impl Replica for ReplicaService {
         &self,
         request: Request<SuspectsRequest>,
     ) -> Result<Response<SuspectsResponse>, Status> {
-        let opinion = self.standby.opinion(Term(request.get_ref().term));
+        let SuspectsRequest { term, leader_lag_ms } = *request.get_ref();
+        if leader_lag_ms > 0 {
+            self.standby.record_progress(Term(term), Duration::from_millis(leader_lag_ms));
+        }
+        let opinion = self.standby.opinion(Term(term));
         Ok(Response::new(SuspectsResponse {
             suspects: opinion.suspects,
             term: opinion.term.0,

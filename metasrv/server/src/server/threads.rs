@@ -18,6 +18,15 @@ const BATCH_PERIOD: Duration = Duration::from_millis(10);
 /// Number of tasks from which messages are handled in batches. A connection has one task, and so has each call.
 const BATCHED_TASKS: usize = 1_000;
 
+/// Number of tasks that a busy thread runs between two polls of the sockets.
+///
+/// Tasks that a poll wakes enter the thread's queue of 256, and the rest enter the global queue, which has a lower priority.
+/// With tokio's default of 61, a backlog would starve there for many seconds, while newer heartbeats get prompt responses.
+const TASKS_PER_POLL: u32 = 1_024;
+
+/// Maximum number of sockets that one poll reports. A backlog must leave the kernel, or the lag would not show it.
+const EVENTS_PER_POLL: usize = 4_096;
+
 /// The runtime of these threads. Unlike a bare runtime, it may be dropped in a task.
 pub(super) struct ConnectionThreads {
     pub(super) handle: Handle,
@@ -29,6 +38,8 @@ impl ConnectionThreads {
         let runtime = Builder::new_multi_thread()
             .thread_name("connections")
             .on_thread_park(wait_for_batch)
+            .event_interval(TASKS_PER_POLL)
+            .max_io_events_per_tick(EVENTS_PER_POLL)
             .enable_all()
             .build()?;
         Ok(ConnectionThreads { handle: runtime.handle().clone(), runtime: Some(runtime) })

@@ -37,7 +37,7 @@ use tokio::sync::watch;
 
 use super::observer::{ElectionView, KnownLeader};
 use super::probe::ProbeReply;
-pub use vote::{query_lag, query_suspicion};
+pub use vote::{query_lag, query_suspicion, report_progress};
 
 /// Delay before monitoring resumes after an attempt to depose the leader, unless the leader changes first.
 /// The delay spares an unresponsive etcd; the leader's lease expires by itself in the meantime.
@@ -108,6 +108,13 @@ impl LeaderMonitor {
     /// Returns this replica's peak lag.
     pub fn lag(&self) -> Duration {
         self.metrics.lags.get().own.peak()
+    }
+
+    /// Records a report from the leader of `term`, which counts as a reply to a probe.
+    pub fn record_progress(&self, term: Term, lag: Duration) {
+        if self.opinion(term).term == term {
+            self.record_reply(term, self.clock.now(), lag);
+        }
     }
 
     fn record_reply(&self, term: Term, at: BootTime, lag: Duration) {

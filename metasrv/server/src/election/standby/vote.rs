@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use metasrv_base::clock::millis;
 use metasrv_base::peer::PeerConnector;
 use metasrv_core::id::Term;
 use metasrv_core::suspicion::is_majority;
@@ -31,6 +32,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Timeout for querying another replica. A replica that does not respond counts as not suspecting the leader.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Timeout for a leader's report of progress.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns once a majority of the replicas suspects `leader`.
 pub async fn wait_for_majority(
@@ -51,13 +55,14 @@ async fn poll_votes(
     standby: &LeaderMonitor,
     leader: &KnownLeader,
     view: &watch::Receiver<ElectionView>,
-    answers: watch::Receiver<Option<ProbeReply>>,
+    mut answers: watch::Receiver<Option<ProbeReply>>,
 ) {
     let mut said = false;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if let Some(ProbeReply { received_at: came_at, term: Some(term), disrupted_for, lag }) =
-            *answers.borrow()
+        if answers.has_changed().unwrap_or_default()
+            && let Some(ProbeReply { received_at: came_at, term: Some(term), disrupted_for, lag }) =
+                *answers.borrow_and_update()
         {
             standby.record_reply(term, came_at, lag);
             standby.disruption.lock().inherit(disrupted_for, came_at);
@@ -111,18 +116,25 @@ async fn count_votes(peers: &PeerConnector, term: Term, others: Vec<String>) -> 
 
 /// Queries whether the replica at `addr` suspects the leader of `term`. Returns `None` if the call fails.
 pub async fn query_suspicion(peers: &PeerConnector, addr: &str, term: Term) -> Option<bool> {
-    Some(query(peers, addr, term).await?.suspects)
+    Some(query(peers, addr, term, Duration::ZERO).await?.suspects)
 }
 
 /// Queries the peak lag of the replica at `addr`. Returns `None` if it responds late, or is of an older version.
 pub async fn query_lag(peers: &PeerConnector, addr: &str, term: Term) -> Option<Duration> {
-    let answer = tokio::time::timeout(QUERY_TIMEOUT, query(peers, addr, term)).await.ok()??;
+    let answer =
+        tokio::time::timeout(QUERY_TIMEOUT, query(peers, addr, term, Duration::ZERO)).await.ok()??;
     answer.lag_ms.map(Duration::from_millis)
 }
 
-async fn query(peers: &PeerConnector, addr: &str, term: Term) -> Option<SuspectsResponse> {
+/// Tells the standby at `addr` that the leader of `term` is working through a backlog with this lag.
+pub async fn report_progress(peers: &PeerConnector, addr: &str, term: Term, lag: Duration) {
+    // A lost report is replaced by the next one.
+    let _ = tokio::time::timeout(REPORT_TIMEOUT, query(peers, addr, term, lag)).await;
+}
+
+async fn query(peers: &PeerConnector, addr: &str, term: Term, lag: Duration) -> Option<SuspectsResponse> {
     let mut replica = ReplicaClient::new(peers.connect(addr).await.ok()?);
-    let answer = replica.suspects(SuspectsRequest { term: term.0 }).await.ok()?;
+    let answer = replica.suspects(SuspectsRequest { term: term.0, leader_lag_ms: millis(lag) }).await.ok()?;
     Some(answer.into_inner())
 }
 
