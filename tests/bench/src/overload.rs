@@ -56,9 +56,9 @@ pub struct Options {
 }
 
 /// Runs datanodes forever if this process was started as a fleet. Otherwise returns at once.
-pub async fn run_as_fleet(options: &Options) {
+pub fn run_as_fleet(options: &Options) {
     if let [first, last, replicas] = options.run_as_fleet.as_slice() {
-        fleet::run(first, last, replicas).await;
+        fleet::run(first, last, replicas);
     }
 }
 

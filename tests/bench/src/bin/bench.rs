@@ -112,6 +112,8 @@ const QUICK: Scale = Scale {
 };
 
 fn main() -> Result<(), String> {
+    let options = Options::parse();
+    overload::run_as_fleet(&options.overload);
     // Clients make way for servers and for their etcd, which on two processors would hear of nothing for seconds. Only the
     // runtime's own threads do: servers are started from this one, and inherit what it has.
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -122,11 +124,10 @@ fn main() -> Result<(), String> {
         })
         .build()
         .map_err(|error| format!("no threads to run on: {error}"))?;
-    runtime.block_on(run(Options::parse()))
+    runtime.block_on(run(options))
 }
 
 async fn run(options: Options) -> Result<(), String> {
-    overload::run_as_fleet(&options.overload).await;
     let _awake = machine::stay_awake();
     let (scale, mut size) =
         if options.quick { (QUICK, metasrv_bench::QUICK) } else { (FULL, metasrv_bench::FULL) };

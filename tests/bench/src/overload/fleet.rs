@@ -16,6 +16,9 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of datanodes that start in each of these intervals. Starting all at once would be an overload of its own.
 const STARTS_PER_REPORT: usize = 10;
 
+/// Number of tasks between two polls of the sockets. With tokio's default, new tasks starve those in its global queue.
+const TASKS_PER_POLL: u32 = 4_096;
+
 /// A process with datanodes. It is killed when this is dropped.
 pub struct Fleet {
     pub process: Process,
@@ -40,7 +43,16 @@ impl Fleet {
 }
 
 /// The main function of a fleet's process. Never returns.
-pub async fn run(first: &str, last: &str, replicas: &str) {
+///
+/// Real datanodes have machines of their own. The process therefore has the priority of the servers, unlike other clients of
+/// the benchmarks, and serves its datanodes in turn. Otherwise some would starve whenever the leader catches up.
+pub fn run(first: &str, last: &str, replicas: &str) {
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().event_interval(TASKS_PER_POLL).enable_all().build();
+    runtime.expect("a runtime").block_on(run_datanodes(first, last, replicas));
+}
+
+async fn run_datanodes(first: &str, last: &str, replicas: &str) {
     let id = |text: &str| text.parse().expect("a datanode's id");
     let peers: Vec<String> = replicas.split(',').map(str::to_owned).collect();
     let roles = Arc::new(Roles { needs_leases: true, ..Roles::default() });
