@@ -236,7 +236,7 @@ impl MetaClient {
     }
 
     async fn query_with_timeout(&self, peer: String, failed_term: u64) -> (String, DiscoveryReply) {
-        // The standbys are slow too when a crowd queries them, and each timeout costs them a new connection.
+        // The standbys are slow too when a large fleet queries them, and each timeout costs them a new connection.
         let limit = self.ask_timeout() + self.lag().leaders_deadline();
         let answer = match tokio::time::timeout(limit, self.query_replica(&peer, failed_term)).await {
             Ok(answer) => answer,

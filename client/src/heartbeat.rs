@@ -125,12 +125,12 @@ impl MetaClient {
 
     /// Evicts the connection of a stream that has timed out, and returns the stream's error.
     ///
-    /// A node in a crowd keeps the leader, and polls the standbys beside its next handshake. During discovery it would wait
-    /// at standbys that may be overloaded too, and a leader that has caught up would count that time as silence.
+    /// If the leader has set a response deadline, the node retries that leader and polls the standbys meanwhile. Discovery
+    /// would wait at standbys that may be overloaded too, and a leader that has caught up would count that time as silence.
     pub(crate) fn abandon_stream(&self, leader: &Leader, lent: &PooledChannel, why: String) -> ClientError {
         self.lag().record_timeout();
         self.channels().evict(lent);
-        if !self.lag().is_in_crowd() {
+        if !self.lag().has_leaders_deadline() {
             self.forget_leader(leader);
         }
         ClientError::Transport { addr: leader.addr.clone(), why }

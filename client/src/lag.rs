@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use metasrv_core::overload::PROMPT;
 
-/// The lag that a first timeout indicates, and the lag that further ones do outside a crowd. Responses may be lost rather
-/// than slow, and a node whose handshakes are a lease apart would lose its regions.
+/// The lag assumed after a first timeout, and its limit after further ones if the leader has set no deadline. Responses may
+/// be lost rather than slow, and a node whose handshakes are a lease apart would lose its regions.
 const TIMEOUT_LAGS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(1));
 
 /// Maximum lag that counts.
@@ -40,8 +40,8 @@ impl ObservedLag {
         Duration::from_millis(self.deadline_ms.load(Ordering::Relaxed))
     }
 
-    /// Returns whether the node is one of a *crowd*: so many that their retries would overload the replicas.
-    pub(crate) fn is_in_crowd(&self) -> bool {
+    /// Returns whether the leader has set a response deadline, which it does in a large fleet and in an overload.
+    pub(crate) fn has_leaders_deadline(&self) -> bool {
         !self.leaders_deadline().is_zero()
     }
 
@@ -57,7 +57,7 @@ impl ObservedLag {
 
     /// Records that a handshake or a stream was abandoned for lack of a response.
     pub(crate) fn record_timeout(&self) {
-        let (lag, most) = (self.get(), if self.is_in_crowd() { MAX_LAG } else { TIMEOUT_LAGS.1 });
+        let (lag, most) = (self.get(), if self.has_leaders_deadline() { MAX_LAG } else { TIMEOUT_LAGS.1 });
         self.set((lag * 2).clamp(TIMEOUT_LAGS.0, most).max(lag));
     }
 

@@ -137,9 +137,9 @@ async fn deadline_and_limit_count_from_the_oldest_unanswered_request() {
     assert_eq!((client.suspicions(), client.leader()), (1, None), "who leads is asked anew");
 }
 
-/// Checks that a node in a crowd retries a silent leader without discovery, and still finds its successor.
+/// Checks that a node in a large fleet retries a silent leader without discovery, and still finds its successor.
 #[tokio::test]
-async fn a_node_in_a_crowd_stays_with_a_silent_leader_until_it_has_a_successor() {
+async fn a_node_in_a_large_fleet_stays_with_a_silent_leader_until_it_has_a_successor() {
     let (mut old, new) = (FakeMetasrv::start().await, FakeMetasrv::start().await);
     new.set_leader(Some((&old.addr, 1)));
     let client = client([old.addr.as_str(), &new.addr]);

@@ -137,7 +137,7 @@ impl NodeStream {
         match end {
             StreamEnd::Closed => None,
             StreamEnd::Refused(status) => {
-                // These two follow from an overload, for each node.
+                // An overload replaces or times out the streams of many nodes, so those refusals are only counted.
                 let is_routine = matches!(status.code(), Code::Aborted | Code::DeadlineExceeded);
                 if !(is_routine && self.shared.metrics.lags.is_shedding()) {
                     tracing::warn!(node, code = ?status.code(), why = status.message(), "heartbeat refused");
