@@ -136,7 +136,7 @@ impl SilenceClock {
 pub struct Heartbeats {
     /// Time of the last heartbeat, on the [`SilenceClock`].
     last: Option<Duration>,
-    /// Time of the last heartbeat or UDP renewal, or else the start of the term. Used only for reporting.
+    /// Time of the last heartbeat or UDP renewal, or else the start of the term.
     silent_since: BootTime,
     /// Heartbeat interval that the leader assigned to the node.
     interval: Duration,
@@ -254,6 +254,12 @@ impl Heartbeats {
         self.udp_timer.is_some_and(|lane| lane.is_probing())
             || self.stream_silence(listening, now)
                 >= self.interval.saturating_add(self.interval / OVERDUE_DIVISOR)
+    }
+
+    /// Returns whether the node has not been heard for a whole lease, including the stalls of the leader.
+    #[doc(hidden)]
+    pub fn is_absent(&self, listening: &SilenceClock, now: BootTime) -> bool {
+        now.since(self.silent_since) >= listening.lease
     }
 
     /// Returns the health of the node at `now`.

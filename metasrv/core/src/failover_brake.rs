@@ -12,14 +12,22 @@
 //! | the share of silent nodes exceeds the limit | pause: [`PauseReason::TooManySilent`] |
 //! | that share has dropped again, but only recently | pause: [`PauseReason::CalmingDown`] |
 //! | the leader stalled, or was behind its input, recently | proceed only for nodes proved dead: [`PauseReason::Stalled`] |
+//! | the same, a little earlier, and nodes whose leases expired are still returning | as above |
 //! | otherwise | proceed, up to the concurrency limit |
 
 use std::fmt;
 use std::time::Duration;
 
 use crate::detector::{Health, Stall};
+use crate::guard::Safeguard;
 use crate::incarnation::Holds;
 use crate::time::BootTime;
+
+/// Time for which the pause after a stall lasts beyond the return of an absent node.
+const RETURN_HOLD: Duration = Duration::from_secs(3);
+
+/// Time after a stall at which returning nodes no longer prolong the pause.
+const MAX_STALL_HOLD: Duration = Duration::from_secs(30);
 
 /// Thresholds of the failover brake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -100,6 +108,8 @@ pub struct FailoverBrake {
     limits: Limits,
     engaged: Option<Engaged>,
     stalled: Option<Stalled>,
+    /// The latest number passed to [`FailoverBrake::observe_absent`].
+    absent: usize,
     operator_override: Option<OperatorOverride>,
 }
 
@@ -114,6 +124,7 @@ struct Engaged {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Stalled {
     late: Duration,
+    ended_at: BootTime,
     until: BootTime,
 }
 
@@ -185,7 +196,7 @@ pub enum PauseReason {
 impl FailoverBrake {
     /// Creates a brake that is not engaged.
     pub fn new(limits: Limits) -> FailoverBrake {
-        FailoverBrake { limits, engaged: None, stalled: None, operator_override: None }
+        FailoverBrake { limits, engaged: None, stalled: None, absent: 0, operator_override: None }
     }
 
     /// Returns whether these counts engage the brake.
@@ -214,7 +225,19 @@ impl FailoverBrake {
         if stall.late < self.limits.stall {
             return;
         }
-        self.stalled = Some(Stalled { late: stall.late, until: stall.ended_at + self.limits.stall_hold });
+        let Stall { late, ended_at } = stall;
+        self.stalled = Some(Stalled { late, ended_at, until: ended_at + self.limits.stall_hold });
+    }
+
+    /// Records the number of [absent](crate::detector::Heartbeats::is_absent) nodes. While it falls, the pause after
+    /// a stall goes on: the nodes may lack CPU time too, and reconnect one after another.
+    #[doc(hidden)]
+    pub fn observe_absent(&mut self, absent: usize, now: BootTime) {
+        let has_fallen = absent < std::mem::replace(&mut self.absent, absent);
+        let Some(stalled) = self.stalled.as_mut().filter(|stalled| now < stalled.until) else { return };
+        if has_fallen && Safeguard::ReturnsProlongPause.is_enabled() {
+            stalled.until = stalled.until.max((now + RETURN_HOLD).min(stalled.ended_at + MAX_STALL_HOLD));
+        }
     }
 
     /// Pauses failovers until `until` on an operator's command, replacing any earlier command.
@@ -253,7 +276,7 @@ impl FailoverBrake {
                 Some(calm_since) => PauseReason::CalmingDown { health, until: calm_since + self.limits.calm },
             });
         }
-        let Stalled { late, until } = self.stalled.filter(|stalled| now < stalled.until)?;
+        let Stalled { late, until, .. } = self.stalled.filter(|stalled| now < stalled.until)?;
         Some(PauseReason::Stalled { late, until })
     }
 

@@ -204,6 +204,7 @@ rules! {
         BacklogSlowsPace = "a leader that stays behind its input sheds routine work",
         LateProbeIsNoEvidence = "a port probe that times out counts only if the leader kept up meanwhile",
         ReturnRevokesStrikes = "a process that was declared lost, and is alive, gives no region a strike",
+        ReturnsProlongPause = "after a stall of the leader, failovers wait while absent datanodes are returning",
     }
     /// Rules that the interruption test checks on a real storage.
     INTERRUPTIONS {

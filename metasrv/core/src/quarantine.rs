@@ -401,6 +401,10 @@ impl<K: Copy + Ord> Crashes<K> {
                 suspects.push((record.suspicion, key));
             }
         }
+        // In a mass loss, the records are soon full. Each further death must not cost a pass over them.
+        if exposed.is_empty() {
+            return None;
+        }
         let prime = suspects.iter().max().copied();
         // The crash of a known culprit excuses nobody, or two of them would excuse each other.
         let is_explained = prime.and_then(|(_, key)| self.records.get(&key)).is_some_and(|it| it.level > 0);
@@ -409,7 +413,7 @@ impl<K: Copy + Ord> Crashes<K> {
             held_siblings += usize::from(record.level > 0 && prime.is_some_and(|(_, prime)| prime != *key));
             if !exposed.contains(key) {
                 record.may_share_cause |= prime.is_some() && record.is_waiting();
-                if !is_explained && !exposed.is_empty() && Safeguard::OtherDeathsExcuse.is_enabled() {
+                if !is_explained && Safeguard::OtherDeathsExcuse.is_enabled() {
                     record.excuse(now);
                 }
             }
@@ -436,10 +440,10 @@ impl<K: Copy + Ord> Crashes<K> {
         Some(key)
     }
 
-    /// Takes back the death of a process that has turned out to be alive. A region that is then no suspect stops waiting.
-    pub fn revoke_death(&mut self, node: NodeKey, process: Incarnation) {
+    /// Takes back the deaths of processes that have turned out to be alive. A region that is then no suspect stops waiting.
+    pub fn revoke_deaths(&mut self, alive: &BTreeSet<(NodeKey, Incarnation)>) {
         for record in self.records.values_mut().filter(|_| Safeguard::ReturnRevokesStrikes.is_enabled()) {
-            if record.victims.iter_mut().any(|victim| victim.take_if(|it| *it == (node, process)).is_some()) {
+            for _ in record.victims.iter_mut().filter_map(|victim| victim.take_if(|it| alive.contains(it))) {
                 record.strikes = record.strikes.saturating_sub(1);
                 if record.strikes < SUSPECT_STRIKES {
                     record.level = 0;

@@ -268,15 +268,15 @@ impl Leader {
         writer.into_iter().chain(copy).for_each(|(id, why)| self.announce_quarantine(key, id, &why));
     }
 
-    /// Takes back [`Leader::record_death`] for a process that has turned out to be alive.
-    pub fn revoke_death(&self, key: &NodeKey) {
-        let Some(process) = self.nodes.get_mut(key).and_then(|mut it| it.write_health.counted_death.take())
-        else {
-            return;
-        };
-        let mut state = self.quarantine.lock();
-        state.writers.revoke_death(*key, process);
-        state.copies.revoke_death(*key, process);
+    /// Takes back [`Leader::record_death`] for the nodes whose processes have turned out to be alive.
+    pub fn revoke_deaths(&self, nodes: &[NodeKey]) {
+        let take = |key: &NodeKey| Some((*key, self.nodes.get_mut(key)?.write_health.counted_death.take()?));
+        let alive: BTreeSet<_> = nodes.iter().filter_map(take).collect();
+        if !alive.is_empty() {
+            let mut state = self.quarantine.lock();
+            state.writers.revoke_deaths(&alive);
+            state.copies.revoke_deaths(&alive);
+        }
     }
 
     fn announce_quarantine(&self, node: &NodeKey, region: RegionId, why: &str) {

@@ -77,7 +77,7 @@ impl FleetMonitor {
         let mut troubled = BTreeSet::new();
         let mut measured = NodeGauges::default();
         let mut gone = BTreeSet::new();
-        let (mut not_lost, mut holders) = (0_usize, 0_usize);
+        let (mut not_lost, mut holders, mut absent) = (0_usize, 0_usize, 0_usize);
         let (mut changed, mut died, mut gone_for_good) = (Vec::new(), Vec::new(), Vec::new());
         let mut revived = Vec::new();
         let earlier_losses = std::mem::take(&mut self.recent_losses);
@@ -109,6 +109,7 @@ impl FleetMonitor {
                 not_lost += 1;
                 holders += usize::from(has_regions);
             }
+            absent += usize::from(entry.heartbeats.is_some_and(|it| it.is_absent(&listening, now)));
             let is_down = entry.is_dead() || matches!(health, Health::Lost { .. });
             let is_awaited = has_regions || !entry.is_automatic(entry.key());
             measured.missing += usize::from(is_down && is_awaited && !cx.settings.is_cordoned(entry.key()));
@@ -135,7 +136,8 @@ impl FleetMonitor {
                 cx.leader.record_death((key, &mut entry), now);
             }
         }
-        revived.iter().for_each(|key| cx.leader.revoke_death(key));
+        cx.leader.revoke_deaths(&revived);
+        cx.brake.observe_absent(absent, now);
         for node in &changed {
             presence::report_change(cx, node, now);
         }

@@ -128,6 +128,24 @@ fn a_higher_share_to_resume_at_than_to_stop_at_is_not_taken_at_its_word() {
 }
 
 #[test]
+fn returning_nodes_prolong_the_pause_after_a_stall_up_to_a_limit() {
+    // Columns: interval between two returns, number of returns, end of the pause.
+    for (interval, returns, end) in
+        [(1_000, 1, 5_000), (2_000, 4, 11_000), (4_000, 4, 7_000), (1_000, 90, 30_000)]
+    {
+        let mut brake = brake_with_silent(0, 1_000);
+        brake.stalled(stall(9_000, 0));
+        let resumed_at = (0..).step_by(100).find(|now| {
+            brake.observe_absent(100 - usize::try_from((now / interval).min(returns)).unwrap(), at(*now));
+            proceeds(&brake, *now)
+        });
+        assert_eq!(resumed_at, Some(end), "{returns} returns, {interval} ms apart");
+        brake.observe_absent(0, at(end + 1));
+        assert!(proceeds(&brake, end + 1), "a later return starts no pause");
+    }
+}
+
+#[test]
 fn a_stall_of_our_own_stops_failovers_for_a_while() {
     let mut brake = brake_with_silent(0, 6);
     brake.stalled(stall(499, 1_000));

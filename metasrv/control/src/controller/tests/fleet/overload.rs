@@ -70,6 +70,20 @@ async fn only_a_proven_exit_fails_over_while_the_leader_is_behind() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn failovers_wait_while_starved_datanodes_return_after_an_overload() {
+    let world = fenced(24).await;
+    lag_for(&world, 300, 1).await;
+    (1..=6).for_each(|id| freeze(&world, id, true));
+    lag_for(&world, 300, 20).await;
+    for id in 1..=5 {
+        lag_for(&world, 0, 2).await;
+        freeze(&world, id, false);
+    }
+    lag_for(&world, 0, 6).await;
+    assert_eq!(sources(&world.failovers().await), [6].into());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_probe_that_times_out_in_an_overload_is_no_evidence() {
     for (lag_ms, is_impaired) in [(0, true), (300, false)] {
         let world = fenced(6).await;
