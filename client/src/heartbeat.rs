@@ -76,19 +76,6 @@ impl MetaClient {
         lent: &PooledChannel,
         handshake: HeartbeatRequest,
     ) -> Result<(HeartbeatSender, HeartbeatStream), ClientError> {
-        let (sender, mut stream) = self.perform_handshake(leader, lent, handshake).await?;
-        stream.leader.term = stream.leader.term.max(self.highest_term());
-        self.set_leader(stream.leader.clone());
-        debug!(leader = leader.addr, term = stream.leader.term, "heartbeat stream opened");
-        Ok((sender, stream))
-    }
-
-    async fn perform_handshake(
-        &self,
-        leader: &Leader,
-        lent: &PooledChannel,
-        handshake: HeartbeatRequest,
-    ) -> Result<(HeartbeatSender, HeartbeatStream), ClientError> {
         let largest = self.config().max_message_bytes;
         let mut stub = HeartbeatClient::new(lent.channel.clone())
             .max_decoding_message_size(largest)
@@ -120,6 +107,9 @@ impl MetaClient {
         let first = stream.receive().await?;
         stream.capabilities.clone_from(&first.capabilities);
         stream.first = Some(first);
+        stream.leader.term = stream.leader.term.max(self.highest_term());
+        self.set_leader(stream.leader.clone());
+        debug!(leader = leader.addr, term = stream.leader.term, "heartbeat stream opened");
         Ok((sender, stream))
     }
 

@@ -75,6 +75,16 @@ pub struct ElectionView {
 }
 
 impl ElectionView {
+    /// Returns the addresses of the other candidates, each once. A replica can briefly have two election keys, under an
+    /// old lease and a new one.
+    pub(super) fn other_addrs(&self) -> Vec<String> {
+        let mut addrs: Vec<String> = self.members.iter().map(|member| member.addr.clone()).collect();
+        addrs.retain(|addr| Some(addr) != self.own_addr.as_ref());
+        addrs.sort_unstable();
+        addrs.dedup();
+        addrs
+    }
+
     /// Checks that the election queue was read recently.
     ///
     /// # Errors

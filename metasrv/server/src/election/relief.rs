@@ -52,16 +52,11 @@ async fn report(
         let is_due = lag >= BEHIND && has_progressed && Safeguard::SlowLeaderGetsTime.is_enabled();
         let Some(term) = leader.borrow().as_ref().map(|leader| leader.term()) else { continue };
         if is_due && election.check_responsive(lag).is_ok() {
-            let standbys = standby_addrs(&view.borrow());
+            let standbys = view.borrow().other_addrs();
             let reports = standbys.iter().map(|addr| report_progress(&candidate.peers, addr, term, lag));
             tokio::join!(join_all(reports), tokio::time::sleep(POLL_INTERVAL));
         }
     }
-}
-
-fn standby_addrs(view: &ElectionView) -> Vec<String> {
-    let addrs = view.members.iter().map(|member| member.addr.clone());
-    addrs.filter(|addr| Some(addr) != view.own_addr.as_ref()).collect()
 }
 
 /// Tracks the lag of each leader, and applies [`Relief`] while this replica leads.

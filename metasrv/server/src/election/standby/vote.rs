@@ -92,14 +92,11 @@ async fn poll_votes(
 /// Returns the addresses of the replicas to query, and the total number of replicas including the leader and
 /// this one.
 fn electorate(view: &ElectionView, leader: &KnownLeader) -> (Vec<String>, usize) {
-    // Deduplicate by address: a replica can briefly have two election keys, under an old lease and a new one.
-    let mut all: Vec<&str> = view.members.iter().map(|member| member.addr.as_str()).collect();
-    all.extend(view.own_addr.as_deref());
-    all.push(&leader.addr);
-    all.sort_unstable();
-    all.dedup();
-    let others = all.iter().filter(|addr| **addr != leader.addr && Some(**addr) != view.own_addr.as_deref());
-    (others.map(|addr| (*addr).to_owned()).collect(), all.len())
+    let mut others = view.other_addrs();
+    others.retain(|addr| *addr != leader.addr);
+    let is_own_distinct = view.own_addr.as_ref().is_some_and(|own| *own != leader.addr);
+    let replicas = others.len() + 1 + usize::from(is_own_distinct);
+    (others, replicas)
 }
 
 /// Returns how many of `others` suspect the leader of `term`.
