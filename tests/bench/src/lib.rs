@@ -113,3 +113,9 @@ pub fn program(name: &str) -> PathBuf {
 pub fn count(value: u64) -> f64 {
     value as f64
 }
+
+/// Lowers the priority of a thread that runs clients. On two cores, they would otherwise starve the servers for seconds.
+pub fn yield_to_servers() {
+    // A failure only makes the figures those of a busier machine.
+    let _ = rustix::process::nice(10);
+}

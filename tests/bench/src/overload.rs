@@ -48,6 +48,9 @@ pub struct Options {
     /// The share of the needed CPU time that the part overload allows
     #[arg(long, default_value_t = 0.5)]
     share: f64,
+    /// Seconds for which starved datanodes stay starved after the replicas, in the part overload
+    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(..60))]
+    linger: u64,
     /// Only these cases of the part overload
     #[arg(long, value_delimiter = ',', value_parser = ["default", "fenced", "default-all", "fenced-all"])]
     cases: Vec<String>,
@@ -88,8 +91,7 @@ pub async fn run(size: Size, options: &Options, figures: &mut Figures) -> Result
         if options.cases.is_empty() || options.cases.iter().any(|case| case == name) {
             println!("{} datanodes on the SDK, {length:?} of overload; case {name}:", size.nodes);
             let starves_all = name.ends_with("-all");
-            let outcome =
-                run_case(size, name.starts_with("fenced"), starves_all, (options.share, length)).await;
+            let outcome = run_case(size, name.starts_with("fenced"), starves_all, (options, length)).await;
             println!("{outcome:.1?}");
             outcomes.push((starves_all, outcome));
         }
@@ -129,7 +131,7 @@ async fn run_case(
     size: Size,
     is_fenced: bool,
     starves_all: bool,
-    (share, length): (f64, Duration),
+    (&Options { share, linger, .. }, length): (&Options, Duration),
 ) -> Outcome {
     let victim_id = size.nodes + 1;
     let world = World::start(victim_id, is_fenced).await;
@@ -146,10 +148,8 @@ async fn run_case(
     let (first_term, expired_before) = (term(&world).await, fleet.counts().1);
 
     let began = now();
-    let quotas = [
-        Some(Quota::start(&replicas, needs.0 * share)),
-        starves_all.then(|| Quota::start(&[&fleet.process], needs.1 * share)),
-    ];
+    let replica_quota = Quota::start(&replicas, needs.0 * share);
+    let fleet_quota = starves_all.then(|| Quota::start(&[&fleet.process], needs.1 * share));
     let ended = began + length;
     let kill = async {
         sleep(length / 3).await;
@@ -158,7 +158,10 @@ async fn run_case(
     };
     let recover = async {
         let used = cores_used(&replicas, length).await;
-        drop(quotas);
+        drop(replica_quota);
+        if let Some(_quota) = fleet_quota {
+            sleep(Duration::from_secs(linger)).await;
+        }
         println!("the replicas got {used:.2} cores");
         let all = victim_id * REGIONS;
         let has_recovered = async || fleet.counts().0 == all && confirmed_regions(&world).await == all;

@@ -12,13 +12,14 @@ use std::time::Duration;
 use metasrv_core::time::BootTime;
 use metasrv_proto::udp_renewal::{BYTES, Datagram, Key, Kind};
 use tokio::net::UdpSocket;
+use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::count;
 use super::node::{Datanode, Failure};
 use super::wire::GrpcStream;
+use super::{count, yield_to_servers};
 use metasrv_tests::replica::Replica;
 use metasrv_tests::wait::{eventually, now};
 
@@ -33,6 +34,16 @@ const LEASE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A node connects to the replica that is next to lead at a random moment of this time after it was named, in seconds.
 const MOMENTS: Range<f64> = 1.0..4.0;
+
+/// Number of tasks between two polls of the sockets. With tokio's default, new tasks starve those in its global queue.
+const TASKS_PER_POLL: u32 = 4_096;
+
+/// Returns the builder of a runtime that serves many datanodes in turn, also when it is short of CPU time.
+pub(crate) fn fleet_runtime() -> Builder {
+    let mut builder = Builder::new_multi_thread();
+    builder.event_interval(TASKS_PER_POLL).enable_all();
+    builder
+}
 
 /// The progress of the fleet in getting leases from the newest leader.
 #[derive(Default)]
@@ -51,7 +62,16 @@ pub struct Fleet {
     /// Leases that had ended before they were renewed.
     read_only: Arc<AtomicU64>,
     nodes: u64,
-    tasks: JoinSet<()>,
+    /// Runs only the nodes, so that the benchmark's own requests never wait behind them.
+    runtime: Option<Runtime>,
+}
+
+impl Drop for Fleet {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
 }
 
 fn lock_progress(progress: &Mutex<LeaseProgress>) -> MutexGuard<'_, LeaseProgress> {
@@ -71,11 +91,13 @@ impl Fleet {
 
     fn start_with(nodes: Vec<Datanode>, replicas: &[Replica], sends_datagrams: bool) -> Fleet {
         let addrs: Arc<[String]> = replicas.iter().map(Replica::addr).collect();
-        let mut fleet = Fleet {
+        let runtime = fleet_runtime().on_thread_start(yield_to_servers).build().expect("a runtime");
+        let handle = runtime.handle().clone();
+        let fleet = Fleet {
             progress: Arc::default(),
             read_only: Arc::default(),
             nodes: nodes.len() as u64,
-            tasks: JoinSet::new(),
+            runtime: Some(runtime),
         };
         for (index, node) in (0..).zip(nodes) {
             let phase = node.interval.mul_f64(count(index) / count(fleet.nodes));
@@ -89,7 +111,7 @@ impl Fleet {
                 progress,
                 read_only,
             };
-            fleet.tasks.spawn(wanderer.live(phase));
+            handle.spawn(wanderer.live(phase));
         }
         fleet
     }
@@ -193,7 +215,9 @@ impl Wanderer {
                 }
             }
             if std::mem::take(&mut is_due) {
-                *due += self.node.interval;
+                // Like the SDK, the node keeps its phase and does not make up for missed heartbeats.
+                let missed = due.elapsed().div_duration_f64(self.node.interval).floor();
+                *due += self.node.interval.mul_f64(missed + 1.0);
             }
             if std::mem::replace(&mut lane_interval, self.node.lane_interval) != lane_interval {
                 lane.shutdown().await;

@@ -114,14 +114,10 @@ const QUICK: Scale = Scale {
 fn main() -> Result<(), String> {
     let options = Options::parse();
     overload::run_as_fleet(&options.overload);
-    // Clients make way for servers and for their etcd, which on two processors would hear of nothing for seconds. Only the
-    // runtime's own threads do: servers are started from this one, and inherit what it has.
+    // The main thread keeps its priority, because the servers that it starts inherit it.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
-        .on_thread_start(|| {
-            // Without it the figures are those of a busier machine.
-            let _ = rustix::process::nice(10);
-        })
+        .on_thread_start(metasrv_bench::yield_to_servers)
         .build()
         .map_err(|error| format!("no threads to run on: {error}"))?;
     runtime.block_on(run(options))

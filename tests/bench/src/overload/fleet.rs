@@ -8,6 +8,7 @@ use std::time::Duration;
 use crate::defaults::sdk::{self, Roles};
 use crate::defaults::world::World;
 use crate::program;
+use crate::simulated::fleet_runtime;
 use metasrv_tests::process::Process;
 
 /// Interval between two checks whether the counts have changed.
@@ -15,9 +16,6 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Number of datanodes that start in each of these intervals. Starting all at once would be an overload of its own.
 const STARTS_PER_REPORT: usize = 10;
-
-/// Number of tasks between two polls of the sockets. With tokio's default, new tasks starve those in its global queue.
-const TASKS_PER_POLL: u32 = 4_096;
 
 /// A process with datanodes. It is killed when this is dropped.
 pub struct Fleet {
@@ -47,9 +45,7 @@ impl Fleet {
 /// Real datanodes have machines of their own. The process therefore has the priority of the servers, unlike other clients of
 /// the benchmarks, and serves its datanodes in turn. Otherwise some would starve whenever the leader catches up.
 pub fn run(first: &str, last: &str, replicas: &str) {
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().event_interval(TASKS_PER_POLL).enable_all().build();
-    runtime.expect("a runtime").block_on(run_datanodes(first, last, replicas));
+    fleet_runtime().build().expect("a runtime").block_on(run_datanodes(first, last, replicas));
 }
 
 async fn run_datanodes(first: &str, last: &str, replicas: &str) {
