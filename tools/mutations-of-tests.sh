@@ -126,6 +126,7 @@ try BacklogSlowsPace metasrv-control fleet::overload::a_leader_that_is_behind_sh
 try LateProbeIsNoEvidence metasrv-control fleet::overload::a_probe_that_times_out
 try ReturnRevokesStrikes metasrv-control fleet::overload::processes_that_return
 try ReturnsProlongPause metasrv-control fleet::overload::failovers_wait_while
+try PredecessorDrains metasrv-control fleet::overload::a_successor_waits
 
 # The model or the simulation sees these rules too. The procedure runner's tests must notice them in the real control loop.
 for pair in UndoRaisesEpoch:faults SourceIsWaitedFor:faults GapIsWithheld:faults UnknownIsSettled:faults WritesCompareRevisions:undone; do

@@ -27,7 +27,7 @@ pub struct Lags {
 impl Lags {
     /// Returns whether heartbeats may be waiting, so that a datanode's silence is no evidence.
     pub fn is_behind(&self, now: BootTime) -> bool {
-        self.own.latest() >= BEHIND
+        self.own.is_behind(now)
             || self.waiting_streams > 0
             || self.connections_wait_since.is_some_and(|since| now.since(since) >= BEHIND)
     }

@@ -138,9 +138,9 @@ impl Controller {
         if !holds(Rule::LoopNeedsLease, leader.leadership().holds_lease(now)) {
             return now + TICK_INTERVAL;
         }
-        let is_behind =
-            leader.metrics().lags.get().is_behind(now) || now < self.state.cx.predecessor_drains_until;
-        if let Some(stall) = leader.nodes().tick_silence_clock(is_behind, now) {
+        if let Some(stall) =
+            leader.nodes().tick_silence_clock(leader.metrics().lags.get().is_behind(now), now)
+        {
             self.state.cx.brake.stalled(stall);
         }
         self.commands.dispatch_waiting(&mut self.state);

@@ -205,6 +205,7 @@ rules! {
         LateProbeIsNoEvidence = "a port probe that times out counts only if the leader kept up meanwhile",
         ReturnRevokesStrikes = "a process that was declared lost, and is alive, gives no region a strike",
         ReturnsProlongPause = "after a stall of the leader, failovers wait while absent datanodes are returning",
+        PredecessorDrains = "the successor of an overloaded leader does not count silence while datanodes may still wait for that leader",
     }
     /// Rules that the interruption test checks on a real storage.
     INTERRUPTIONS {

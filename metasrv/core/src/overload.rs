@@ -40,6 +40,9 @@ const RELAPSE_TIME: Duration = Duration::from_secs(10);
 /// Time for which a leader must be far behind before it hands over.
 const HAND_OVER_AFTER: Duration = Duration::from_secs(5);
 
+/// Maximum time for which datanodes wait for the responses of an overloaded leader. Their timeouts grow no further.
+const MAX_DRAIN: Duration = Duration::from_secs(8);
+
 /// The recent lag of one replica. It expects about ten samples per second.
 #[derive(Clone, Copy, Default, Debug)]
 #[non_exhaustive]
@@ -51,6 +54,8 @@ pub struct Lag {
     /// The earliest end of shedding, or its actual end. `None` if the replica has never shed.
     shed_until: Option<BootTime>,
     hold: Duration,
+    /// The time until which datanodes may still wait for the responses of an overloaded predecessor.
+    drains_until: BootTime,
 }
 
 impl Lag {
@@ -67,8 +72,24 @@ impl Lag {
         }
     }
 
+    /// Records that this replica succeeds a leader with this peak lag, whose load is about to arrive.
+    pub fn succeed(&mut self, lag: Duration, now: BootTime) {
+        if lag >= BEHIND {
+            self.shed(now);
+        }
+        // A datanode learns of the new term from a late response, or from a standby after twice the lag.
+        if lag >= FAR_BEHIND && Safeguard::PredecessorDrains.is_enabled() {
+            self.drains_until = now + lag.saturating_mul(2).min(MAX_DRAIN);
+        }
+    }
+
+    /// Returns whether heartbeats may be waiting at this replica, or at its predecessor.
+    pub fn is_behind(&self, now: BootTime) -> bool {
+        self.latest >= BEHIND || now < self.drains_until
+    }
+
     /// Starts or prolongs shedding.
-    pub fn shed(&mut self, now: BootTime) {
+    fn shed(&mut self, now: BootTime) {
         if !std::mem::replace(&mut self.is_shedding, Safeguard::BacklogSlowsPace.is_enabled()) {
             let is_relapse = self.shed_until.is_some_and(|ended| now.since(ended) < RELAPSE_TIME);
             self.hold = if is_relapse { self.hold.saturating_mul(2).min(HOLDS.1) } else { HOLDS.0 };

@@ -16,7 +16,6 @@ use std::time::Duration;
 use metasrv_base::peer::PeerConnector;
 use metasrv_core::failover_brake::{BrakeDecision, FailoverBrake, FleetHealth, Limits};
 use metasrv_core::id::{ClusterId, NodeKey, RegionId};
-use metasrv_core::overload::FAR_BEHIND;
 use metasrv_core::pool::{Pool, PoolKey};
 use metasrv_core::procedure::Kind;
 use metasrv_core::sharding::SplitKeyResult;
@@ -33,9 +32,6 @@ use take_overs::TakeOvers;
 /// Interval between ticks of an idle loop. Events wake the loop at once; only silence is found by polling.
 pub const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Maximum time for which the successor of an overloaded leader counts as behind. The SDK's timeouts grow no further.
-const MAX_PREDECESSOR_WAIT: Duration = Duration::from_secs(8);
-
 /// Minimum time between two walks over all nodes, for each node. A walk delays heartbeats, and should take a few per
 /// cent of the time at most.
 const WALK_GAP_PER_NODE: Duration = Duration::from_micros(10);
@@ -49,8 +45,6 @@ const MAX_DURATIONS: usize = 32;
 
 /// The leader, its connections to datanodes, and the facts that more than one part of the loop needs.
 pub struct Context {
-    /// The time until which datanodes may still be waiting for responses from an overloaded predecessor.
-    pub predecessor_drains_until: BootTime,
     pub leader: Arc<Leader>,
     pub mailbox: Arc<HeartbeatMailbox>,
     pub peers: PeerConnector,
@@ -100,11 +94,7 @@ impl Context {
         peers: PeerConnector,
         balance_timing: BalanceTiming,
     ) -> Context {
-        // A datanode learns of the new term from a late response, or from a standby after twice the lag.
-        let lag = Some(leader.metrics().lags.get().leader).filter(|lag| *lag >= FAR_BEHIND);
-        let wait = lag.map_or(Duration::ZERO, |lag| lag.saturating_mul(2).min(MAX_PREDECESSOR_WAIT));
         Context {
-            predecessor_drains_until: leader.clock().now() + wait,
             started_at: leader.clock().now(),
             leader,
             mailbox,

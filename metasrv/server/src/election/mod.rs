@@ -23,7 +23,6 @@ use metasrv_core::election::{Attempt, Effect, Election, Event, KeySeen, LeaseId,
 use metasrv_core::guard::switch::carried;
 use metasrv_core::guard::{Rule, Safeguard};
 use metasrv_core::id::Fence;
-use metasrv_core::overload::BEHIND;
 use metasrv_core::time::BootTime;
 use metasrv_leader::{
     Candidate, Leader, NextTerm, PreparedTerm, Resignation, TakeoverSnapshot, resign, take_over,
@@ -377,12 +376,7 @@ impl Elector {
         let Some((_, prepared)) = self.prepared.take().filter(|(prepared, _)| *prepared == attempt) else {
             return tracing::error!(term, "cannot lead: the state of this term was not loaded");
         };
-        // The load of a predecessor that was behind is about to arrive here.
-        self.candidate.metrics.lags.update(|lags| {
-            if lags.leader >= BEHIND {
-                lags.own.shed(read_back);
-            }
-        });
+        self.candidate.metrics.lags.update(|lags| lags.own.succeed(lags.leader, read_back));
         let (leader, tasks) = metasrv_control::lead(*prepared, read_back);
         self.candidate.metrics.elections.with_label_values(&["won"]).inc();
         self.leader_tx.send_replace(Some(Arc::clone(&leader)));

@@ -84,6 +84,20 @@ async fn failovers_wait_while_starved_datanodes_return_after_an_overload() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_successor_waits_for_the_datanodes_of_a_leader_that_was_far_behind() {
+    for (lag_ms, is_failed_over) in [(900, true), (4_000, false)] {
+        let world = fenced(6).await;
+        let lag = Duration::from_millis(lag_ms);
+        world.leader().metrics().lags.update(|lags| lags.own.succeed(lag, world.now()));
+        freeze(&world, 1, true);
+        lag_for(&world, 0, 10).await;
+        assert_eq!(!world.failovers().await.is_empty(), is_failed_over, "{lag_ms}");
+        lag_for(&world, 0, 10).await;
+        assert_eq!(sources(&world.failovers().await), [1].into(), "{lag_ms}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_probe_that_times_out_in_an_overload_is_no_evidence() {
     for (lag_ms, is_impaired) in [(0, true), (300, false)] {
         let world = fenced(6).await;
