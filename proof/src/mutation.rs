@@ -304,6 +304,9 @@ impl Mutation {
             Mutation::WithoutSafeguard(
                 Safeguard::SlowLeaderGetsTime | Safeguard::SuccessorIsPrompt | Safeguard::HandOverIsTriedOnce,
             ) => OVERLOADED,
+            Mutation::WithoutSafeguard(Safeguard::SlowStopIsNotUndone | Safeguard::SlowStopOutlastsLease) => {
+                MIGRATES
+            }
             Mutation::WithoutSafeguard(_) => EXEMPTED,
             Mutation::With(slip) => scope_of_slip(slip),
         }

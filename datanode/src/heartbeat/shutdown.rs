@@ -10,8 +10,10 @@
 //!
 //! If metasrv is unreachable or too old to support this, the leases expire instead.
 
+use std::future::{pending, ready};
 use std::time::Duration;
 
+use futures_util::future::join;
 use metasrv_core::id::RegionId;
 use metasrv_proto::admin::LeaveRequest;
 use tokio::time::{Instant, timeout_at};
@@ -64,9 +66,22 @@ impl HeartbeatTask {
     /// Returns [`NotMoved`] if some regions did not move. The task has ended regardless, and metasrv soon
     /// reassigns those regions whose data another datanode can read.
     pub async fn shutdown(&self, limit: Duration) -> Result<(), NotMoved> {
+        self.shutdown_with(limit, pending(), ready(())).await
+    }
+
+    /// Like [`HeartbeatTask::shutdown`], but stops waiting for migrations when `hurry` resolves with a reason. `close` runs
+    /// once writes are stopped, and metasrv learns of the stop only after it has ended.
+    pub(crate) async fn shutdown_with(
+        &self,
+        limit: Duration,
+        hurry: impl Future<Output = String>,
+        close: impl Future<Output = ()>,
+    ) -> Result<(), NotMoved> {
         let until = Instant::now() + limit;
-        let result =
-            if limit.is_zero() || self.has_ended() { Ok(()) } else { self.leave_cluster(until, limit).await };
+        let result = match limit.is_zero() || self.has_ended() {
+            true => Ok(()),
+            false => self.leave_cluster(until, limit, hurry, close).await,
+        };
         self.close_followers(until.min(Instant::now() + CLOSE_FOLLOWERS_TIMEOUT)).await;
         self.stop();
         self.ended().await;
@@ -83,15 +98,25 @@ impl HeartbeatTask {
         }
     }
 
-    async fn leave_cluster(&self, until: Instant, limit: Duration) -> Result<(), NotMoved> {
+    async fn leave_cluster(
+        &self,
+        until: Instant,
+        limit: Duration,
+        hurry: impl Future<Output = String>,
+        close: impl Future<Output = ()>,
+    ) -> Result<(), NotMoved> {
         let keeper = self.keeper();
-        let moved = self.wait_for_migrations(until - FINAL_PHASE_TIMEOUT.min(limit / 2)).await;
+        let moved = tokio::select! {
+            biased;
+            moved = self.wait_for_migrations(until - FINAL_PHASE_TIMEOUT.min(limit / 2)) => moved,
+            why = hurry => Err(why),
+        };
         let regions = keeper.leader_regions();
         tracing::info!(left = regions.len(), "stopping all writes for the shutdown");
-        let ended = timeout_at(until, keeper.end_all_writes()).await;
+        let ended = timeout_at(until, join(keeper.end_all_writes(), close)).await;
         self.report_last_writes(until.min(Instant::now() + LAST_REPORT_TIMEOUT)).await;
         let reported = match ended {
-            Ok(()) => self.send_leave_request(true, until.duration_since(Instant::now())).await,
+            Ok(_) => self.send_leave_request(true, until.duration_since(Instant::now())).await,
             Err(_) => {
                 Err("writes are still in flight, so the regions fail over when their leases expire"
                     .to_owned())

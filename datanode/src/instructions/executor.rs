@@ -60,6 +60,12 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// then.
 const URGENT_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Time after which a sidecar replies that it is still stopping a region. metasrv then waits for it.
+///
+/// Other datanodes send no such reply. metasrv would move their region once the replies cease and the lease has ended,
+/// although writes that only [`RegionServer::end_writes`] makes durable may be missing.
+const SLOW_STOP_AGE: Duration = Duration::from_millis(500);
+
 /// Time after which replies report unfinished work as an error. Even a large region opens within a minute.
 const OVERDUE_AGE: Duration = Duration::from_secs(60);
 
@@ -170,7 +176,13 @@ impl InstructionExecutor {
             return (None, InstructionReply::default());
         };
         let term = message.instruction.term;
-        let deadline = Instant::now() + if action.is_urgent() { URGENT_REPLY_TIMEOUT } else { REPLY_TIMEOUT };
+        let may_stop_slowly = action == Action::Downgrade && self.keeper.is_sidecar();
+        let (reply_timeout, overdue_age) = match (may_stop_slowly, action.is_urgent()) {
+            (true, _) => (SLOW_STOP_AGE, Duration::ZERO),
+            (false, true) => (URGENT_REPLY_TIMEOUT, OVERDUE_AGE),
+            (false, false) => (REPLY_TIMEOUT, OVERDUE_AGE),
+        };
+        let deadline = Instant::now() + reply_timeout;
         let validated = self.check_term_and_nonce(term, message.instruction.incarnation_nonce);
         // Queue the work for all regions before waiting for any of them.
         let handle: Vec<_> = targets
@@ -185,7 +197,15 @@ impl InstructionExecutor {
         let outcomes = handle.into_iter().map(|(target, handle)| async move {
             let result = match handle {
                 Ok(handle) => match handle.wait_until(deadline).await {
-                    None if handle.age() < OVERDUE_AGE => return None,
+                    None if handle.age() < overdue_age => return None,
+                    None if may_stop_slowly => {
+                        let error = action.overdue_message(handle.age());
+                        return Some(RegionOutcome {
+                            region_id: target.region_id,
+                            error,
+                            ..RegionOutcome::default()
+                        });
+                    }
                     None => Err(RegionError::new(action.overdue_message(handle.age()))),
                     Some(result) => result,
                 },
@@ -328,8 +348,11 @@ impl InstructionExecutor {
     }
 
     /// Returns the time to wait for in-flight writes. On a remote storage, a write may first have to open a
-    /// database.
+    /// database. A sidecar ends its calls by itself when their guards expire.
     fn write_drain_timeout(&self) -> Duration {
+        if self.keeper.is_sidecar() && !self.keeper.is_fenced() {
+            return OVERDUE_AGE;
+        }
         WRITE_DRAIN_TIMEOUT + self.server.abilities().open_time()
     }
 

@@ -159,6 +159,8 @@ rules! {
         SlowLeaderGetsTime = "a standby waits longer for a leader that has reported a lag",
         SuccessorIsPrompt = "an overloaded leader hands over only to a standby without lag",
         HandOverIsTriedOnce = "a leader does not hand over if its predecessor was overloaded too",
+        SlowStopIsNotUndone = "a migration is not rolled back after its source has replied that it is still stopping",
+        SlowStopOutlastsLease = "a migration waits beyond the lease while its source replies that it is still stopping",
     }
     /// Rules whose removal the simulator detects.
     SIMULATION {

@@ -47,6 +47,7 @@ pub enum Told {
 #[allow(missing_docs)] // The variants mirror the core's answers.
 pub enum Said {
     Flushed(u8),
+    Stopping(u8),
     Stopped(u8),
     Paused(u8),
     CaughtUp(u8),
@@ -70,16 +71,17 @@ impl Told {
 }
 
 impl Said {
-    /// Converts the reply to the epoch and the `Answer` that the core's migration procedure takes.
-    pub fn answer(self) -> (Epoch, Answer) {
+    /// Converts the reply to the epoch and the `Answer` that the core's migration procedure takes, if it has one.
+    pub fn answer(self) -> Option<(Epoch, Answer)> {
         let (epoch, answer) = match self {
+            Said::Stopping(_) => return None,
             Said::Flushed(epoch) => (epoch, Answer::Flushed),
             Said::Paused(epoch) => (epoch, Answer::Paused),
             Said::Stopped(epoch) => (epoch, Answer::Stopped { position: None }),
             Said::CaughtUp(epoch) => (epoch, Answer::CaughtUp),
             Said::CannotCatchUp(epoch) => (epoch, Answer::CannotCatchUp),
         };
-        (Epoch(epoch.into()), answer)
+        Some((Epoch(epoch.into()), answer))
     }
 }
 
@@ -163,6 +165,13 @@ impl Node {
             Told::Close(_) => (self.open, self.until) = (None, 0),
         }
         Some(())
+    }
+
+    /// Begins a downgrade that takes long, as a sidecar's does while its application saves. [`Node::obey`] ends it.
+    pub fn begin_slow_stop(&mut self) -> Option<()> {
+        let Told::Downgrade(epoch) = self.told? else { return None };
+        (self.writes_on() == Some(epoch))
+            .then(|| (self.stopped, self.reply) = (epoch, Some(Said::Stopping(epoch))))
     }
 
     fn hold(&mut self, leads: bool, epoch: u8) {

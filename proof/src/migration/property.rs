@@ -46,6 +46,12 @@ pub fn all(model: &Migrations) -> Vec<Property<Migrations>> {
         }));
     } else {
         all.extend([
+            Property::always("a slow stop is not undone", |_, world: &World| {
+                world.broken != Some(Broken::SlowStopUndone)
+            }),
+            Property::always("a slow stop precedes the next open", |_, world: &World| {
+                world.broken != Some(Broken::SlowStopOvertaken)
+            }),
             Property::sometimes("one is undone, and written under a raised epoch", |model, world: &World| {
                 world.store.ended == Some(false)
                     && writers(model, world).any(|(node, epoch)| node == 0 && epoch > 1)

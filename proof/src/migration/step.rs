@@ -5,10 +5,12 @@ use std::time::Duration;
 use metasrv_core_proof::id::Epoch;
 use metasrv_core_proof::procedure::Procedure;
 use metasrv_core_proof::procedure::instruction::{Held, HeldAs, Led, NodeView, Presence, Reply, Report};
-use metasrv_core_proof::procedure::migrate::{Migrating, Migration, Next, Observed, Patience};
+use metasrv_core_proof::procedure::migrate::{
+    Attempt, Migrating, Migration, Next, Observed, Patience, State, Why,
+};
 
 use super::Migrations;
-use super::node::{Node, Told};
+use super::node::{Node, Said, Told};
 use super::stage::{At, Stage, node_id, process};
 use super::world::{Broken, Flight, Leader, Route, World};
 use crate::clock::{NOW, units};
@@ -29,6 +31,7 @@ pub enum Step {
     IsHeard { node: u8, by: u8 },
     Receives(u8),
     Obeys(u8),
+    StopsSlowly(u8),
     Replies { node: u8, to: u8 },
 }
 
@@ -65,7 +68,7 @@ pub fn possible(_: &Migrations, world: &World, steps: &mut Vec<Step>) {
             steps.push(Step::Receives(node));
         }
         if of.told.is_some() {
-            steps.push(Step::Obeys(node));
+            steps.extend([Step::Obeys(node), Step::StopsSlowly(node)]);
         }
     }
 }
@@ -141,6 +144,8 @@ pub fn take(model: &Migrations, world: &mut World, step: Step) -> Option<()> {
                 world.raised = world.raised.max(epoch);
             }
         }
+        // A datanode stops taking writes, and replies that it is still stopping.
+        Step::StopsSlowly(node) => node_mut(world, node)?.begin_slow_stop()?,
         // A leader receives a datanode's reply to an instruction.
         Step::Replies { node, to } => {
             let said = node_mut(world, node)?.reply?;
@@ -182,7 +187,7 @@ fn look(model: &Migrations, world: &mut World, replica: u8, impatient: bool, los
         }
     };
     let replies = (0..).zip(leader.replies).filter_map(|(node, said)| {
-        let (epoch, answer) = said?.answer();
+        let (epoch, answer) = said?.answer()?;
         Some(Reply { node: node_id(node), process: process(node), epoch, answer })
     });
     let seen = Observed {
@@ -195,9 +200,13 @@ fn look(model: &Migrations, world: &mut World, replica: u8, impatient: bool, los
         has_room_for_gap: true,
         storage_refuses: model.bounds.fences,
     };
+    let is_stopping = stage.at == At::Downgrading
+        && leader.replies.get(usize::from(stage.from)) == Some(&Some(Said::Stopping(stage.epoch)));
+    // Before the source's reply arrives, the overall timeout can expire too.
+    let is_slow = is_stopping && lost.is_none();
     let long = if impatient { Duration::ZERO } else { Duration::from_secs(100) };
     let patience = Patience {
-        overall: long,
+        overall: if is_slow { Duration::from_secs(100) } else { long },
         flush: long,
         gap: long,
         pause: long,
@@ -205,12 +214,21 @@ fn look(model: &Migrations, world: &mut World, replica: u8, impatient: bool, los
         repeat: long,
         repeat_in_gap: long,
     };
-    let migrating = Migrating::on_leader_change(stage.migration(), patience, NOW);
+    let mut migrating = Migrating::on_leader_change(stage.migration(), patience, NOW);
+    if is_stopping {
+        migrating.attempted(Attempt::Progressing, NOW, NOW);
+    }
     match migrating.step(&seen, NOW) {
         Next::Stay { tell, .. } => {
             let tell = tell?;
             let node = u8::try_from(tell.node.0).ok()?;
             node_mut(world, node)?.told = Some(Told::by(tell.instruction));
+        }
+        Next::GoOn(_) if is_slow && !impatient => world.broken = Some(Broken::SlowStopOvertaken),
+        Next::Persist(then)
+            if is_slow && matches!(then.state, State::Undoing { why: Why::SourceSilent, .. }) =>
+        {
+            world.broken = Some(Broken::SlowStopUndone)
         }
         Next::GoOn(then) => {
             leader.enters(Some(stage.of(&then)));

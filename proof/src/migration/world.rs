@@ -40,6 +40,10 @@ pub enum Broken {
     TakenTooSoon,
     /// The route changed, but its epoch did not increase.
     EpochNotRaised,
+    /// A migration was rolled back because its source was slow, although the source had replied.
+    SlowStopUndone,
+    /// A migration went on just after its source had replied that it is still stopping.
+    SlowStopOvertaken,
 }
 
 /// The committed contents of etcd.

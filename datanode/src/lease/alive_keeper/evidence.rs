@@ -37,6 +37,11 @@ impl RegionAliveKeeper {
         self.health.needs_keyspace.store(true, Ordering::Relaxed);
     }
 
+    /// Returns whether [`act_as_sidecar`](Self::act_as_sidecar) was called.
+    pub(crate) fn is_sidecar(&self) -> bool {
+        self.health.is_sidecar()
+    }
+
     /// Records the result of a sidecar's call of its application.
     #[doc(hidden)]
     pub fn record_call(&self, region: RegionId, began: Instant, error: Option<&str>) {

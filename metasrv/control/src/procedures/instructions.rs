@@ -4,7 +4,7 @@
 //! | --- | --- | --- | --- |
 //! | open as a candidate | [`OPEN_TIMEOUT`] | nothing until a heartbeat confirms it | the attempt failed |
 //! | flush | the flush timeout | flushed | nothing; the instruction is repeated |
-//! | downgrade | the gap timeout | writes stopped at the reported position | nothing; the instruction is repeated |
+//! | downgrade | the gap timeout | writes stopped at the reported position | nothing, unless the source is still stopping; the instruction is repeated |
 //! | pause | the pause timeout | paused | nothing |
 //! | catch up | the gap timeout | caught up | the target cannot catch up |
 //! | upgrade | the repeat interval | nothing until a heartbeat confirms it | the attempt failed |
@@ -53,7 +53,7 @@ const STILL_WORKING: &str = "still ";
 pub struct Delivery {
     /// The input for the core's state machine, if the reply provides one.
     pub reply: Option<Reply>,
-    /// The progress of an instruction to open or upgrade the region. `None` for other instructions.
+    /// The progress of an instruction to open or upgrade the region, or of a downgrade that is still running.
     pub attempt: Option<Attempt>,
     /// The error message to show to operators.
     pub error: Option<String>,
@@ -72,14 +72,15 @@ impl Delivery {
         };
         let opens =
             matches!(tell.instruction, Instruction::OpenCandidate { .. } | Instruction::Upgrade { .. });
+        let is_stopping = error.is_some_and(|error| is_still_stopping(tell, error));
         let describe = |error: &str| {
             let error: String = error.chars().take(MAX_ERROR_CHARS).collect();
             format!("datanode {}, {}: {error}", tell.node, instruction_name(&tell.instruction))
         };
         Delivery {
             reply: parse_reply(tell, reply),
-            attempt: opens.then_some(attempt),
-            error: error.map(describe),
+            attempt: (opens || is_stopping).then_some(attempt),
+            error: error.filter(|_| !is_stopping).map(describe),
             open_time: outcome
                 .filter(|it| it.open_time_ms > 0)
                 .map(|it| Duration::from_millis(it.open_time_ms.into())),
@@ -168,7 +169,8 @@ async fn deliver(
     tracing::debug!(outcome, "told");
     match sent.map(|message| message.payload) {
         Ok(Some(Payload::InstructionReply(reply))) => {
-            for outcome in reply.outcomes.iter().filter(|outcome| !outcome.error.is_empty()) {
+            let has_failed = |error: &str| !error.is_empty() && !is_still_stopping(tell, error);
+            for outcome in reply.outcomes.iter().filter(|outcome| has_failed(&outcome.error)) {
                 leader.nodes().record_move_error(node, RegionId(outcome.region_id), &outcome.error);
             }
             Delivery::from_reply(tell, &reply)
@@ -185,6 +187,10 @@ async fn deliver(
             }
         }
     }
+}
+
+fn is_still_stopping(tell: &AddressedInstruction, error: &str) -> bool {
+    matches!(tell.instruction, Instruction::Downgrade { .. }) && error.starts_with(STILL_WORKING)
 }
 
 /// Returns the time limit for the reply to an instruction.
@@ -267,7 +273,7 @@ fn parse_reply(tell: &AddressedInstruction, reply: &InstructionReply) -> Option<
     let (region, epoch) = region_and_epoch(&tell.instruction);
     let outcome = reply.outcomes.iter().find(|outcome| outcome.region_id == region.0)?;
     let is_done = outcome.error.is_empty();
-    if !is_done {
+    if !is_done && !is_still_stopping(tell, &outcome.error) {
         tracing::warn!(
             node = %tell.node, %region, %epoch, instruction = instruction_name(&tell.instruction), error = outcome.error,
             "a datanode failed to execute an instruction"

@@ -32,7 +32,8 @@
 //! - `from` is lost or restarts before Downgrading. Failover then takes over, and `to` is a good target.
 //!
 //! Nothing is rolled back after the commit. Losing `from` during the gap causes no rollback either, because
-//! its lease expires soon and `to` is ready.
+//! its lease expires soon and `to` is ready. Nor does a source that replies that it is still stopping, as a
+//! sidecar does while its application saves. The migration waits while those replies last, and then for the lease.
 //!
 //! A commit with an unknown outcome and a rollback exclude each other, because both change the migration's
 //! record and compare its revision. On a conflict, the caller reads the record again and passes it to
@@ -172,12 +173,12 @@ pub enum End {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MigrationTimeouts {
     /// Timeout from the start of the migration to the end of Flushing or Following. Also limits Upgrading
-    /// unless the target returns an error, and each state of the write gap if the source is lost, since a
-    /// rollback would then restore no writer.
+    /// unless the target returns an error, and each state of the write gap if the source is lost or still
+    /// stopping, since a rollback would then restore no writer.
     pub overall: Duration,
     /// Time to wait for the source's flush before the migration continues without it.
     pub flush: Duration,
-    /// Timeout for Downgrading and CatchingUp together, during which the region has no writer.
+    /// Time to wait for a reply in Downgrading, and again in CatchingUp. The region has no writer meanwhile.
     pub gap: Duration,
     /// Time to wait for the source to confirm a pause. Shorter than the pause itself.
     pub pause: Duration,
@@ -403,11 +404,9 @@ pub struct Migrating {
     started_at: BootTime,
     /// When the current state was entered.
     entered_at: BootTime,
-    /// When Downgrading began, or when this leader resumed the migration.
-    gap_started_at: BootTime,
     /// When the current state's instruction was last sent, and on which stream.
     last_sent: Option<(BootTime, Option<u64>)>,
-    /// The target's attempts to open or upgrade the region in this state.
+    /// The attempts to open, upgrade or downgrade the region in this state.
     attempts: Attempts,
 }
 
@@ -418,15 +417,7 @@ impl Procedure for Migrating {
 
     fn on_leader_change(stored: Migration, patience: MigrationTimeouts, now: BootTime) -> Migrating {
         let attempts = Attempts::default();
-        Migrating {
-            stored,
-            timeouts: patience,
-            started_at: now,
-            entered_at: now,
-            gap_started_at: now,
-            last_sent: None,
-            attempts,
-        }
+        Migrating { stored, timeouts: patience, started_at: now, entered_at: now, last_sent: None, attempts }
     }
 
     fn stored(&self) -> &Migration {

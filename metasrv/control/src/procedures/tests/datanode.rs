@@ -35,6 +35,8 @@ pub(crate) struct Datanode {
     pub(crate) ignores: BTreeSet<&'static str>,
     /// Instructions to which the datanode replies with an error.
     pub(crate) refuses: BTreeSet<&'static str>,
+    /// The time until which the datanode replies to a downgrade that it is still stopping.
+    pub(crate) stops_at: BootTime,
     /// Whether the datanode sends neither heartbeats nor replies.
     pub(crate) is_silent: bool,
     /// The time, name and region of each received instruction.
@@ -190,7 +192,11 @@ impl Datanode {
                 if let Some(copy) = self.regions.get_mut(&region) {
                     copy.writable_until = BootTime::ZERO;
                 }
-                return Ok(42);
+                return if now < self.stops_at {
+                    Err("still finishing its writes".to_owned())
+                } else {
+                    Ok(42)
+                };
             }
             "catch_up" => match self.regions.get(&region) {
                 Some(copy) if copy.is_candidate && copy.epoch == epoch => return Ok(target.position),

@@ -36,6 +36,20 @@ async fn a_migration_runs_through_all_states_and_the_region_is_led_under_the_nex
     world.check(2).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_target_leads_only_after_a_slow_source_has_stopped() {
+    for stop_ms in [3_000, 20_000] {
+        let mut world = World::new(3, 2).await;
+        let stops_at = world.now() + millis(stop_ms);
+        world.datanode(1, |node| node.stops_at = stops_at);
+        world.migrate().await;
+        world.wait_until_idle().await;
+        assert_eq!(world.route(REGION).await, (2, INITIAL_EPOCH + 1));
+        assert!(world.received_at(2, "upgrade") >= Some(stops_at), "{stop_ms}");
+        world.check(2).await;
+    }
+}
+
 /// Checks that no step waits for a tick between the last write under the old epoch and the first lease under
 /// the new one. In virtual time all these steps must happen at the same instant.
 #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! Distinguishes a migration target that fails to open a region from one that is only slow.
+//! Distinguishes a node that fails to open or stop a region from one that is only slow.
 //!
 //! An instruction is repeated while the target works on it, and all repetitions get the same error. A failure
 //! therefore counts only if its instruction was sent after the previous failure arrived.
@@ -14,11 +14,11 @@ const MAX_FAILURES: u32 = 3;
 /// has ended, and a large region may take a minute.
 const SILENCE_LIMIT: Duration = Duration::from_secs(60);
 
-/// The result of one instruction to open or upgrade a region.
+/// The result of one instruction to open, upgrade or downgrade a region.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Attempt {
-    /// The target succeeded, or replied that it is still working.
+    /// The node replied that it is still working, or the target succeeded.
     Progressing,
     /// The target returned an error.
     Failed,
@@ -26,12 +26,12 @@ pub enum Attempt {
     Unanswered,
 }
 
-/// Tracks the target's failures and replies within one state of a migration.
+/// Tracks a node's failures and replies within one state of a migration.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Attempts {
     failures: u32,
     failed_at: BootTime,
-    replied_at: BootTime,
+    replied_at: Option<BootTime>,
     /// When the oldest unanswered instruction since the last reply was sent.
     unanswered_since: Option<BootTime>,
 }
@@ -39,13 +39,17 @@ pub(super) struct Attempts {
 impl Attempts {
     pub(super) fn record(&mut self, attempt: Attempt, sent_at: BootTime, now: BootTime) {
         if attempt == Attempt::Unanswered {
-            self.unanswered_since.get_or_insert(sent_at.max(self.replied_at));
+            self.unanswered_since.get_or_insert(sent_at.max(self.replied_at.unwrap_or_default()));
             return;
         }
-        (self.replied_at, self.unanswered_since) = (now, None);
+        (self.replied_at, self.unanswered_since) = (Some(now), None);
         if attempt == Attempt::Failed && sent_at >= self.failed_at {
             (self.failures, self.failed_at) = (self.failures.saturating_add(1), now);
         }
+    }
+
+    pub(super) fn replied_at(&self) -> Option<BootTime> {
+        self.replied_at
     }
 
     pub(super) fn any_failed(&self) -> bool {

@@ -1,8 +1,8 @@
 //! The state transitions of a migration: one method for each row of the tables in [`super`].
 
 use super::{Attempt, Attempts, End, Migrating, Migration, Next, Observed, RollbackReason, State};
-use crate::guard::Rule;
 use crate::guard::switch::{carried, holds};
+use crate::guard::{Rule, Safeguard};
 use crate::id::{Incarnation, NodeId};
 use crate::procedure::instruction::{
     AddressedInstruction, Answer, HeldAs, Instruction, NodeView, OpenRegion, RegionLeader,
@@ -36,8 +36,8 @@ impl Migrating {
         self.record_sent(stream, now)
     }
 
-    /// Records the result of an instruction to open or upgrade the region. Ignores instructions that were
-    /// sent in an earlier state.
+    /// Records the result of an instruction to open or upgrade the region, or that the source is still
+    /// stopping. Ignores instructions that were sent in an earlier state.
     pub fn attempted(&mut self, attempt: Attempt, sent_at: BootTime, now: BootTime) {
         if sent_at >= self.entered_at {
             self.attempts.record(attempt, sent_at, now);
@@ -64,9 +64,6 @@ impl Migrating {
             self.entered_at = now;
             self.last_sent = None;
             self.attempts = Attempts::default();
-            if then.state == State::Downgrading {
-                self.gap_started_at = now;
-            }
         }
         self.stored = then;
     }
@@ -175,26 +172,29 @@ impl Migrating {
         {
             return Next::GoOn(this.with_state(State::CatchingUp { position }));
         }
-        if carried(Rule::SourceIsWaitedFor, now >= seen.free_at, || true) {
+        let overall = self.entered_at + self.timeouts.overall;
+        let stopping_at = self.attempts.replied_at();
+        let free_at = stopping_at
+            .filter(|_| self.source_failure(seen).is_none() && Safeguard::SlowStopOutlastsLease.is_enabled())
+            .map_or(seen.free_at, |at| seen.free_at.max((at + self.timeouts.gap).min(overall)));
+        if carried(Rule::SourceIsWaitedFor, now >= free_at, || true) {
             return Next::GoOn(this.with_state(State::CatchingUp { position: None }));
         }
-        if seen.from.is_lost() && now < self.entered_at + self.timeouts.overall {
+        if seen.from.is_lost() && now < overall {
             // A rollback would return the region to a lost node. Wait instead: the source's lease expires
             // soon.
-            return Next::Stay {
-                tell: None,
-                look_at: seen.free_at.min(self.entered_at + self.timeouts.overall),
-            };
+            return Next::Stay { tell: None, look_at: free_at.min(overall) };
         }
         if seen.from.process != Some(this.leader) {
             return Next::Persist(this.undoing(RollbackReason::SourceRestarted));
         }
-        let until = self.gap_started_at + self.timeouts.gap;
+        let is_stopping = stopping_at.is_some() && Safeguard::SlowStopIsNotUndone.is_enabled();
+        let until = if is_stopping { overall } else { self.entered_at + self.timeouts.gap };
         if now >= until {
             return Next::Persist(this.undoing(RollbackReason::SourceSilent));
         }
         let downgrade = Instruction::Downgrade { region: this.region, epoch: this.epoch };
-        self.send_and_wait(this.from, &seen.from, Some(this.leader), downgrade, until.min(seen.free_at), now)
+        self.send_and_wait(this.from, &seen.from, Some(this.leader), downgrade, until.min(free_at), now)
     }
 
     fn catch_up(&self, position: Option<u64>, seen: &Observed, now: BootTime) -> Next {
@@ -218,11 +218,8 @@ impl Migrating {
         if this.find_reply(seen, this.to, this.candidate, failed).is_some() {
             return Next::Persist(this.undoing(RollbackReason::TargetFailed));
         }
-        let until = if seen.from.is_lost() {
-            self.entered_at + self.timeouts.overall
-        } else {
-            self.gap_started_at + self.timeouts.gap
-        };
+        let until =
+            self.entered_at + if seen.from.is_lost() { self.timeouts.overall } else { self.timeouts.gap };
         let until = carried(Rule::CatchUpTimesOut, until, || BootTime::MAX);
         if now >= until {
             return Next::Persist(this.undoing(RollbackReason::TargetBehind));

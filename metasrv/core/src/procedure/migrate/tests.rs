@@ -272,13 +272,34 @@ fn catching_up_ends_in_the_commit_of_both_records() {
 }
 
 #[test]
-fn the_gap_has_one_patience_for_both_of_its_states() {
+fn catching_up_has_its_own_timeout() {
     let mut migrating = migrating(State::Downgrading);
-    let half = BEGIN + timeouts().gap / 2;
-    migrating.advance(stored(CATCHING_UP), half);
-    assert!(matches!(migrating.step(&observed(), half), Next::Stay { .. }));
-    let behind = migrating.step(&observed(), BEGIN + timeouts().gap);
+    let entered = BEGIN + timeouts().gap * 3;
+    migrating.advance(stored(CATCHING_UP), entered);
+    assert!(matches!(migrating.step(&observed(), entered + timeouts().gap / 2), Next::Stay { .. }));
+    let behind = migrating.step(&observed(), entered + timeouts().gap);
     assert_eq!(persisted(behind), undoing(RollbackReason::TargetBehind, true));
+}
+
+#[test]
+fn a_source_that_is_still_stopping_is_awaited_while_it_replies_and_then_for_its_lease() {
+    let (gap, moves_on) = (timeouts().gap, State::CatchingUp { position: None });
+    let seen = Observed { free_at: BEGIN + gap * 3, ..observed() };
+    let stopping_at = |at| {
+        let mut migrating = migrating(State::Downgrading);
+        migrating.attempted(Attempt::Progressing, BEGIN, at);
+        migrating
+    };
+    assert!(sent_instruction(stopping_at(BEGIN).step(&seen, BEGIN + gap * 2)).is_some());
+    assert_eq!(advanced_state(stopping_at(BEGIN).step(&seen, seen.free_at)), moves_on);
+
+    let late = BEGIN + gap * 5;
+    assert!(sent_instruction(stopping_at(late).step(&seen, late + gap / 2)).is_some());
+    assert_eq!(advanced_state(stopping_at(late).step(&seen, late + gap)), moves_on);
+    let gone = Observed { from: lost(seen.from), ..seen.clone() };
+    assert_eq!(advanced_state(stopping_at(late).step(&gone, late)), moves_on);
+    let overall = BEGIN + timeouts().overall;
+    assert_eq!(advanced_state(stopping_at(overall).step(&seen, overall)), moves_on);
 }
 
 #[test]
