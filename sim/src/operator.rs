@@ -156,6 +156,8 @@ pub struct Check {
     pub procedures: usize,
     /// Regions that are not writable.
     pub not_writable: Vec<u64>,
+    /// Whether failovers are held, which pauses balancing too.
+    pub is_braked: bool,
 }
 
 fn locked<T>(of: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
@@ -163,6 +165,11 @@ fn locked<T>(of: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 impl Desk {
+    /// Returns whether the leader has last reported that failovers are held.
+    pub fn is_braked(&self) -> bool {
+        locked(&self.check).as_ref().is_some_and(|check| check.is_braked)
+    }
+
     /// Returns all commands whose calls have returned so far.
     pub fn history(&self) -> Vec<Done> {
         locked(&self.history).clone()
@@ -404,6 +411,7 @@ async fn check(client: &MetaClient) -> Option<Check> {
         findings: findings.iter().map(|finding| format!("{}: {}", finding.key, finding.what)).collect(),
         procedures,
         not_writable: not_writable.collect(),
+        is_braked: operations.failover(0).await.ok()?.verdict != "proceed",
     })
 }
 

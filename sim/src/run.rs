@@ -433,13 +433,16 @@ impl Run {
         Ok(())
     }
 
-    /// Waits until the fleet is even, no migration has ended for two rounds, and the followers are in place.
+    /// Waits until the fleet is even, the brake has held nothing and no migration has ended for two rounds, and the
+    /// followers are in place.
     fn balance(&mut self) -> Result<(), Broken> {
         let deadline = self.world.now + nanos(BALANCE_TIMEOUT);
         loop {
             let (next, migrations) = (self.world.now + nanos(2 * ROUND), self.counts.migrations);
+            let braked = self.world.desk.is_braked().then(|| "the brake holds balancing".to_owned());
             self.run_until(next)?;
-            let moving = (self.counts.migrations > migrations).then(|| "regions keep moving".to_owned());
+            let moving =
+                (self.counts.migrations > migrations).then(|| "regions keep moving".to_owned()).or(braked);
             let missing =
                 i20_even::missing(&self.world).or(moving).or_else(|| i13_converges::missing(&self.world));
             match missing.or_else(|| i22_copies_converge::missing(&self.world)) {
