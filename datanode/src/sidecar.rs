@@ -3,23 +3,33 @@
 //!
 //! Two rules make the sidecar safe:
 //!
-//! 1. The application acts only inside a call, and each call holds a [`WriteGuard`](crate::WriteGuard).
+//! 1. The application acts only inside a call, and each call holds a [`WriteGuard`](crate::WriteGuard). A stream
+//!    holds none, but ends with its epoch.
 //! 2. The two processes end together. If the end of a hook's call is unknown, its guard is never released: the sidecar
 //!    kills the application, reports the exit, and exits.
 
 mod app;
 mod child;
 mod hooks;
+mod key;
 mod keyspace;
 mod life;
+mod liveness;
+mod local;
+mod owner;
 mod path;
+mod port;
 mod proxy;
+mod refusal;
+mod region;
 mod regions;
+mod upload;
 mod work;
 
 use std::time::Duration;
 
-pub use life::{Exit, run};
+pub use key::KeySource;
+pub use life::{Exit, Ports, run};
 pub use path::RoutePattern;
 
 use crate::{MetaClient, NodeInfo};
@@ -39,6 +49,14 @@ pub struct Config {
     pub app_port: Option<u16>,
     /// Whether to call the hook `work`.
     pub has_work: bool,
+    /// Whether to call the hooks `open` and `close`.
+    pub has_hooks: bool,
+    /// Whether the application speaks HTTP/2 instead of HTTP/1.
+    pub has_http2: bool,
+    /// Whether the application runs only while the sidecar owns a region.
+    pub runs_while_owner: bool,
+    /// The sources of the key of a request that matches no route, in order.
+    pub keys: Vec<KeySource>,
     /// The paths whose requests go to their key's owner.
     pub routes: Vec<RoutePattern>,
     /// Number of regions with which to create the keyspace if it does not exist.
@@ -67,6 +85,10 @@ impl Config {
             info: NodeInfo::default(),
             app_port: None,
             has_work: false,
+            has_hooks: true,
+            has_http2: false,
+            runs_while_owner: false,
+            keys: Vec::new(),
             routes: Vec::new(),
             initial_regions: None,
             allows_overlap: false,
@@ -76,6 +98,11 @@ impl Config {
             shutdown_timeout: Duration::ZERO,
             without: None,
         }
+    }
+
+    /// Returns whether any request can have a key.
+    pub fn routes_requests(&self) -> bool {
+        !self.routes.is_empty() || !self.keys.is_empty()
     }
 
     /// Returns whether the code that implements `rule` should run.
@@ -112,10 +139,22 @@ pub enum Rule {
     HooksAreHidden,
     /// A client's `metasrv-` headers are removed.
     HeadersAreRemoved,
+    /// A stream ends with its epoch.
+    StreamsEndWithEpoch,
+    /// The streams of other regions stay open.
+    OtherStreamsStay,
+    /// metasrv learns that a region is still stopping.
+    SlowStopIsReported,
+    /// A nested request reaches a region whose move waits for its caller.
+    NestedRequestsPass,
+    /// In a shutdown, the regions are closed before metasrv learns that they have stopped.
+    CloseIsBeforeReport,
+    /// An application that runs while its sidecar owns a region holds a guard.
+    ChildHoldsGuard,
 }
 
 impl Rule {
-    const ALL: [Rule; 12] = [
+    const ALL: [Rule; 18] = [
         Rule::HandOverWaitsForWork,
         Rule::LateWorkKills,
         Rule::ExitIsCertified,
@@ -128,6 +167,12 @@ impl Rule {
         Rule::LostResponseIsFinal,
         Rule::HooksAreHidden,
         Rule::HeadersAreRemoved,
+        Rule::StreamsEndWithEpoch,
+        Rule::OtherStreamsStay,
+        Rule::SlowStopIsReported,
+        Rule::NestedRequestsPass,
+        Rule::CloseIsBeforeReport,
+        Rule::ChildHoldsGuard,
     ];
 
     /// Returns the rule whose variant has this name.

@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use metasrv_client::{BackOff, MetaClient};
 use metasrv_core::id::Incarnation;
 use metasrv_core::time::Clock as _;
@@ -192,6 +193,9 @@ pub(crate) fn exit_certificate(
 pub(crate) struct StopSignals {
     terminate: Signals,
     interrupt: Signals,
+    /// `None` if the process was started with SIGHUP ignored, as by `nohup`.
+    hangup: Option<Signals>,
+    is_stopping: bool,
 }
 
 impl StopSignals {
@@ -199,15 +203,31 @@ impl StopSignals {
         Ok(StopSignals {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
+            hangup: (!is_hangup_ignored()).then(|| signal(SignalKind::hangup())).transpose()?,
+            is_stopping: false,
         })
     }
 
+    /// Waits for a signal. SIGHUP counts as SIGTERM, but never as a second signal, because a closing terminal sends two.
     pub async fn recv(&mut self) -> Signal {
-        tokio::select! {
+        let hangup =
+            OptionFuture::from(self.hangup.as_mut().filter(|_| !self.is_stopping).map(Signals::recv));
+        let signal = tokio::select! {
             _ = self.terminate.recv() => Signal::TERM,
             _ = self.interrupt.recv() => Signal::INT,
-        }
+            Some(_) = hangup => Signal::TERM,
+        };
+        self.is_stopping = true;
+        signal
     }
+}
+
+fn is_hangup_ignored() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask =
+        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    // The lowest bit stands for signal 1.
+    mask.is_some_and(|mask| mask & 1 == 1)
 }
 
 /// Waits up to [`FINAL_CERTIFY_TIMEOUT`] for the exit certificates that are still in flight.

@@ -39,8 +39,18 @@ impl ServerTls {
     /// # Errors
     /// The files cannot be read, are invalid, or include no server certificate.
     pub fn new(files: TlsFiles, clients: Clients, protocol: &'static [u8]) -> Result<ServerTls, TlsError> {
+        ServerTls::with_protocols(files, clients, vec![protocol])
+    }
+
+    /// Like [`ServerTls::new`], with several protocols in the order of preference.
+    #[doc(hidden)]
+    pub fn with_protocols(
+        files: TlsFiles,
+        clients: Clients,
+        protocols: Vec<&'static [u8]>,
+    ) -> Result<ServerTls, TlsError> {
         let reloading =
-            Reloading::new(files, move |material| build_server_config(material, clients, protocol))?;
+            Reloading::new(files, move |material| build_server_config(material, clients, &protocols))?;
         Ok(ServerTls { reloading: Arc::new(reloading) })
     }
 
@@ -80,7 +90,7 @@ impl ServerTls {
 fn build_server_config(
     material: TlsMaterial,
     clients: Clients,
-    protocol: &[u8],
+    protocols: &[&[u8]],
 ) -> Result<ServerConfig, TlsError> {
     let unfit = |error: &dyn std::error::Error| TlsError::Unfit(format_error_chain(error));
     let Some((chain, key)) = material.own else {
@@ -103,7 +113,7 @@ fn build_server_config(
         }
     };
     let mut settings = builder.with_single_cert(chain, key).map_err(|error| unfit(&error))?;
-    settings.alpn_protocols = vec![protocol.to_vec()];
+    settings.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
     settings.session_storage = Arc::new(NoServerSessionStorage {});
     settings.send_tls13_tickets = 0;
     Ok(settings)

@@ -212,12 +212,31 @@ const PROGRAM: Program = Program { prefix: "DATANODE", settings: SETTINGS, other
 const SIDECAR_ONLY: &[Setting] = &[
     setting("keyspace", "NAME", None, "The keyspace whose regions the application serves [required]"),
     setting("work", "", None, "Call POST /metasrv/v1/work again and again for each region"),
+    setting("no-hooks", "", None, "Call neither the hook open nor the hook close"),
+    setting(
+        "while-owner",
+        "",
+        None,
+        "Run the application only while the sidecar owns a region. Implies --no-hooks and --max-regions 1",
+    ),
+    setting(
+        "app-http2",
+        "",
+        None,
+        "Speak cleartext HTTP/2 to the application, as gRPC needs, and HTTP/2 to other sidecars",
+    ),
     setting("regions", "N", None, "If the keyspace does not exist, create it with this many hash regions"),
     setting(
         "addr",
         "IP:PORT",
         None,
         "Address to listen on for clients and other sidecars [default: a free port of 127.0.0.1]",
+    ),
+    setting(
+        "public-addr",
+        "IP:PORT",
+        None,
+        "Address to listen on for clients only, without TLS. Appends the client to X-Forwarded-For [default: none]",
     ),
     setting(
         "advertise-addr",
@@ -249,13 +268,13 @@ const SIDECAR_ONLY: &[Setting] = &[
         "call-timeout",
         "DURATION",
         Some("30s"),
-        "Time limit of a request. A hook that exceeds it kills the application",
+        "Time limit for a response to begin, and for each silence in an upload. A hook that exceeds it kills the application",
     ),
     setting(
         "hang-timeout",
         "DURATION",
         Some("5s"),
-        "Kill the application if it does not respond for this long. 0s means never",
+        "Kill the application if it does not respond for this long, after any request's time limit. 0s means never",
     ),
     setting("start-timeout", "DURATION", Some("60s"), "Time limit for the application's first response"),
     setting(

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use datanode::shard::http::Listener;
-use datanode::sidecar::{Config, RoutePattern, Rule};
+use datanode::sidecar::{Config, KeySource, Ports, RoutePattern, Rule};
 use datanode::{NodeInfo, end_with_parent};
 use metasrv_client::{MetaClient, MetaClientConfig, Role, parse_address};
 use metasrv_core::{automatic_id, keyspace};
@@ -42,6 +42,9 @@ pub struct SidecarOptions {
     /// Send requests whose path begins like this, such as /rooms/{key}, to the key's owner. Can be repeated
     #[arg(long = "route", value_name = "PATTERN", value_parser = RoutePattern::parse)]
     routes: Vec<RoutePattern>,
+    /// Take the key of other requests from header:NAME, query:NAME, cookie:NAME or host. Can be repeated
+    #[arg(long = "key", value_name = "SOURCE", value_parser = KeySource::parse)]
+    keys: Vec<KeySource>,
     #[command(flatten)]
     flags: SidecarFlags,
     /// Take the addresses and certificates from this bundle
@@ -89,6 +92,7 @@ pub struct Settings {
     config: Config,
     command: Vec<OsString>,
     addr: SocketAddr,
+    public_addr: Option<SocketAddr>,
     http_addr: Option<SocketAddr>,
     port_tls: Option<(TlsFiles, Clients)>,
     log_level: String,
@@ -143,32 +147,60 @@ impl SidecarOptions {
             reader.get("advertise-addr", options::advertise_addr).unwrap_or_default(),
         );
         read_config(&mut reader, &mut config);
-        config.routes = self.routes;
+        (config.routes, config.keys) = (self.routes, self.keys);
         #[cfg(feature = "failpoints")]
         {
             config.without = self.without;
         }
-        if !config.has_work && config.routes.is_empty() {
-            reader
-                .problems
-                .push("the sidecar has nothing to do. Pass --work, or --route '/PATH/{key}'".to_owned());
-        }
+        reader.problems.extend(check_mode(&mut config).err().map(str::to_owned));
         let mut listen = |name| reader.get(name, |text| address::to_listen_on(text, EXAMPLE_PORT));
-        let (addr, http_addr) =
-            (listen("addr").unwrap_or((Ipv4Addr::LOCALHOST, 0).into()), listen("http-addr"));
+        let addr = listen("addr").unwrap_or((Ipv4Addr::LOCALHOST, 0).into());
+        let (public_addr, http_addr) = (listen("public-addr"), listen("http-addr"));
         let log_level = reader.get("log-level", log_filter).unwrap_or_default();
         let log_format = reader.get("log-format", LogFormat::parse).unwrap_or(LogFormat::Text);
         if !reader.problems.is_empty() {
             return Err(reader.problems);
         }
         let (command, port_tls, warnings) = (self.command, tls.port_settings, reader.warnings);
-        Ok(Settings { config, command, addr, http_addr, port_tls, log_level, log_format, warnings })
+        Ok(Settings {
+            config,
+            command,
+            addr,
+            public_addr,
+            http_addr,
+            port_tls,
+            log_level,
+            log_format,
+            warnings,
+        })
     }
+}
+
+/// Checks that the flags which say what the sidecar does agree, and applies what `--while-owner` implies.
+fn check_mode(config: &mut Config) -> Result<(), &'static str> {
+    if config.runs_while_owner {
+        if config.info.max_regions > 1 {
+            return Err("--while-owner serves one region. Omit --max-regions, and start more sidecars");
+        }
+        (config.has_hooks, config.info.max_regions) = (false, 1);
+    }
+    if config.has_work && !config.has_hooks {
+        return Err("--work calls a hook, so it excludes --no-hooks and --while-owner");
+    }
+    if !config.has_work && !config.routes_requests() && !config.runs_while_owner {
+        return Err(
+            "the sidecar has nothing to do. Pass --work, or --route '/PATH/{key}', or --key, or --while-owner",
+        );
+    }
+    Ok(())
 }
 
 /// Reads the settings that need no other. A setting with a problem gets an arbitrary value.
 fn read_config(reader: &mut Reader, config: &mut Config) {
     config.has_work = reader.get("work", value::boolean).unwrap_or_default();
+    config.has_hooks = !reader.get("no-hooks", value::boolean).unwrap_or_default();
+    config.has_http2 = reader.get("app-http2", value::boolean).unwrap_or_default();
+    config.runs_while_owner = reader.get("while-owner", value::boolean).unwrap_or_default();
     config.allows_overlap = reader.get("allow-overlap", value::boolean).unwrap_or_default();
     config.initial_regions = reader.get("regions", number_up_to(keyspace::MAX_INITIAL_REGIONS));
     config.app_port = reader.get("app-port", number_up_to(u16::MAX.into()));
@@ -193,8 +225,17 @@ fn read_config(reader: &mut Reader, config: &mut Config) {
 
 /// Runs the sidecar. Returns its exit code, and the cause of a failure.
 pub async fn run(settings: Settings) -> Result<(u8, Option<String>), CommandFailure> {
-    let Settings { mut config, command, addr, http_addr, port_tls, log_level, log_format, warnings } =
-        settings;
+    let Settings {
+        mut config,
+        command,
+        addr,
+        public_addr,
+        http_addr,
+        port_tls,
+        log_level,
+        log_format,
+        warnings,
+    } = settings;
     logging::start(&log_level, log_format, None)?;
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     let tcp = port::listen(addr, "--addr").await?;
@@ -202,12 +243,17 @@ pub async fn run(settings: Settings) -> Result<(u8, Option<String>), CommandFail
         let bound = tcp.local_addr().map_err(|error| format!("--addr: {error}"))?;
         config.addr = reachable_addr(bound, config.client.peers()).await?.to_string();
     }
-    let listener = match port_tls {
+    let advertised = match port_tls {
         Some((files, clients)) => {
             config.addr = certified_addr(&config, &files);
-            Listener::with_tls(tcp, files, clients).map_err(|error| error.to_string())?
+            let secure = if config.has_http2 { Listener::with_tls_and_http2 } else { Listener::with_tls };
+            secure(tcp, files, clients).map_err(|error| error.to_string())?
         }
         None => Listener::plain(tcp),
+    };
+    let public = match public_addr {
+        Some(addr) => Some(port::listen(addr, "--public-addr").await?),
+        None => None,
     };
     let status = match http_addr {
         Some(addr) => Some(port::listen(addr, "--http-addr").await?),
@@ -217,7 +263,7 @@ pub async fn run(settings: Settings) -> Result<(u8, Option<String>), CommandFail
     let mut launcher = Command::new("/proc/self/exe");
     let parent = config.has(Rule::AppEndsWithSidecar).then(|| format!("--parent={}", std::process::id()));
     launcher.arg0("datanode").arg(LAUNCH_COMMAND).args(parent).arg("--").args(command);
-    let exit = datanode::sidecar::run(config, launcher, listener, status).await;
+    let exit = datanode::sidecar::run(config, launcher, Ports { advertised, public, status }).await;
     Ok((exit.code, exit.why))
 }
 

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::lease::alive_keeper::RegionAliveKeeper;
+use crate::lease::requests::RequestKind;
 use crate::lease::write_guard::{NotWritable, WriteGuard};
 
 /// Interval between checks whether a region is writable again. A split or merge takes only milliseconds.
@@ -69,10 +70,21 @@ impl RegionAliveKeeper {
         key: &[u8],
         wait: Duration,
     ) -> Result<WriteGuard, NotAdmitted> {
+        self.admit_as(RequestKind::Write, region, key, wait).await
+    }
+
+    /// Like [`admit`](Self::admit), and samples the key as a request of this kind.
+    pub(crate) async fn admit_as(
+        &self,
+        kind: RequestKind,
+        region: RegionId,
+        key: &[u8],
+        wait: Duration,
+    ) -> Result<WriteGuard, NotAdmitted> {
         let began = Instant::now();
         loop {
             let open = self.region(region).ok_or(NotWritable::NotOpen(region))?;
-            let error = match open.admit(key) {
+            let error = match open.admit(kind, key) {
                 Ok(Some(guard)) => return Ok(guard),
                 Ok(None) => return Err(self.other_region_error(region, key)),
                 Err(error) => error,

@@ -15,6 +15,7 @@ use metasrv_proto::admin::KeyRange;
 use crate::lease::common_lease::CommonLease;
 use crate::lease::key_samples::{KeySamples, is_admitted};
 use crate::lease::read_guard::EpochQueryCache;
+use crate::lease::requests::RequestKind;
 use crate::lease::write_guard::{InFlightWrites, NotWritable, WriteGuard};
 use crate::region_server::{OpenAs, OpenOptions, RegionRole};
 
@@ -185,7 +186,7 @@ impl RegionLeaseHandle {
     }
 
     /// Returns a guard for writing `key`, or `None` if the key is outside the region's current range.
-    pub(crate) fn admit(&self, key: &[u8]) -> Result<Option<WriteGuard>, NotWritable> {
+    pub(crate) fn admit(&self, kind: RequestKind, key: &[u8]) -> Result<Option<WriteGuard>, NotWritable> {
         // Check the key and create the guard under one lock, so that the range belongs to the guard's epoch.
         let state = self.lock_state();
         if !is_admitted(state.range.as_deref(), key) {
@@ -193,7 +194,10 @@ impl RegionLeaseHandle {
         }
         let guard = self.issue_guard(&state)?;
         if let Some(range) = &state.range {
-            self.samples.record_write(range, key);
+            match kind {
+                RequestKind::Read => self.samples.record_read(range, Some(key)),
+                RequestKind::Write => self.samples.record_write(range, key),
+            }
         }
         Ok(Some(guard))
     }

@@ -17,7 +17,7 @@ use crate::{NotAdmitted, RegionError, TrackedRequest};
 /// The gRPC metadata key and HTTP header that mark a reply as [`RETRY`] or [`UNKNOWN`]. Forwarding repeats
 /// only marked replies, so a service may use any status code for its own errors.
 pub(super) const OUTCOME: &str = "metasrv-outcome";
-pub(super) const RETRY: &str = "retry";
+pub(crate) const RETRY: &str = "retry";
 pub(super) const UNKNOWN: &str = "unknown";
 
 /// The beginning of the message of an [`Error::Retry`] that refuses a write under overload. A new variant would
@@ -137,7 +137,7 @@ pub(super) fn status_with_outcome(outcome: Option<&'static str>, message: String
     status
 }
 
-pub(super) fn has_outcome(status: &Status, outcome: &str) -> bool {
+pub(crate) fn has_outcome(status: &Status, outcome: &str) -> bool {
     status.metadata().get(OUTCOME).is_some_and(|mark| mark == outcome)
 }
 

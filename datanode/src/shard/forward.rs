@@ -26,6 +26,9 @@ const KEYSPACE_POLL: Duration = Duration::from_millis(500);
 /// after two failed checks, because a paused process accepts connections but never responds.
 const OWNER_POLL: Duration = Duration::from_millis(500);
 
+/// Interval between those checks while no route changes.
+const IDLE_OWNER_POLL: Duration = Duration::from_secs(10);
+
 /// Longest wait for requests in progress at the end of a stop.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 const DRAIN_POLL: Duration = Duration::from_millis(10);
@@ -122,12 +125,13 @@ impl Forwarder {
         &self,
         key: &[u8],
         is_idempotent: bool,
+        limit: Duration,
         send: impl FnMut(Route) -> F,
     ) -> Result<T, Status> {
         let _in_progress = self.track_request();
         // An idempotent request counts too: a handler that runs again may give it another request id.
         let (write, began) = (PossibleWrite::begin(), Instant::now());
-        let reply = self.send_until_final(key, is_idempotent, send).await;
+        let reply = self.send_until_final(key, is_idempotent, limit, send).await;
         let error = reply.as_ref().err().and_then(Error::from_marked);
         self.metrics.observe(Operation::Forward, began, error.as_ref());
         if matches!(error, Some(Error::Retry(_))) {
@@ -140,6 +144,7 @@ impl Forwarder {
         &self,
         key: &[u8],
         is_idempotent: bool,
+        limit: Duration,
         mut send: impl FnMut(Route) -> F,
     ) -> Result<T, Status> {
         let router = match self.router.get() {
@@ -164,8 +169,8 @@ impl Forwarder {
             }
         };
         let forwarded = match is_idempotent {
-            true => router.call_idempotent(key, self.limit, attempt).await,
-            false => router.call(key, self.limit, attempt).await,
+            true => router.call_idempotent(key, limit, attempt).await,
+            false => router.call(key, limit, attempt).await,
         };
         let reply = forwarded.map_err(|error| match error {
             CallError::Failed(status) if has_outcome(&status, UNKNOWN) => status,
@@ -182,12 +187,23 @@ impl Forwarder {
 
     /// Resolves when the key has been routed to a node other than `node_id` at two checks in a row.
     pub async fn owner_changed(&self, key: &[u8], node_id: u64) {
-        let mut failed_checks = 0;
-        while failed_checks < 2 {
+        let is_elsewhere = || {
+            self.router
+                .get()
+                .and_then(|router| router.locate(key))
+                .is_some_and(|route| route.node_id != node_id)
+        };
+        let mut was_elsewhere = false;
+        loop {
             sleep(OWNER_POLL).await;
-            let route = self.router.get().and_then(|router| router.locate(key));
-            failed_checks =
-                if route.is_some_and(|route| route.node_id != node_id) { failed_checks + 1 } else { 0 };
+            if !is_elsewhere() {
+                let next = self.routes.revision().saturating_add(1);
+                // The future is large, and would enlarge that of every request.
+                let _ = Box::pin(self.routes.wait_for_revision(next, IDLE_OWNER_POLL)).await;
+            } else if was_elsewhere {
+                return;
+            }
+            was_elsewhere = is_elsewhere();
         }
     }
 
@@ -249,7 +265,7 @@ impl<S: Shard> Node<S> {
         key: impl AsRef<[u8]>,
         send: impl FnMut(Route) -> F,
     ) -> Result<T, Status> {
-        self.forwarder.forward(key.as_ref(), false, send).await
+        self.forwarder.forward(key.as_ref(), false, self.forwarder.limit, send).await
     }
 
     /// Like [`Node::forward`], but also repeats a request whose outcome is unknown. Use it for reads, and for
@@ -262,7 +278,7 @@ impl<S: Shard> Node<S> {
         key: impl AsRef<[u8]>,
         send: impl FnMut(Route) -> F,
     ) -> Result<T, Status> {
-        self.forwarder.forward(key.as_ref(), true, send).await
+        self.forwarder.forward(key.as_ref(), true, self.forwarder.limit, send).await
     }
 
     /// Runs the handler of a forwarded request. A graceful shutdown waits for the handler.

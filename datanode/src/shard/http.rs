@@ -13,11 +13,11 @@
 //! # }
 //! ```
 
-mod client;
+pub(crate) mod client;
 pub(crate) mod headers;
-mod listener;
+pub(crate) mod listener;
 pub(crate) mod relay;
-mod stream;
+pub(crate) mod stream;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -30,13 +30,13 @@ use axum::http::request::Parts;
 use axum::http::{StatusCode, Uri};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
-use futures_util::FutureExt as _;
 use futures_util::future::OptionFuture;
 use tokio::time::timeout;
 use tonic::Status;
 
 pub use self::listener::{Listener, serve};
-use self::relay::{Relay, check_outcome, from_status, marked_response, take_upgrade};
+use self::relay::{Relay, check_outcome, from_status, marked_response};
+use self::stream::{Ending, Upgrade};
 use super::{Error, Node, Shard};
 use crate::Route;
 
@@ -124,7 +124,7 @@ pub fn forward<S: Shard, AppState: Clone + Send + Sync + 'static>(
 }
 
 /// Reads a request's body within `limit`, up to the `DefaultBodyLimit` of an outer layer, or 2 MiB.
-pub(crate) async fn read_body(request: Request, limit: Duration) -> Result<Bytes, Box<Response>> {
+async fn read_body(request: Request, limit: Duration) -> Result<Bytes, Box<Response>> {
     if request.body().is_end_stream() {
         return Ok(Bytes::new());
     }
@@ -180,7 +180,7 @@ impl<S: Shard> Proxy<S> {
             }
         };
         forwarder
-            .forward(key.as_bytes(), is_idempotent, send)
+            .forward(key.as_bytes(), is_idempotent, forwarder.limit, send)
             .await
             .unwrap_or_else(|status| from_status(&status))
     }
@@ -194,7 +194,7 @@ impl<S: Shard> Proxy<S> {
         let region = self.node.shared.locate(key.as_bytes()).ok().and_then(|(_, region)| region);
         let state_ended = OptionFuture::from(region.map(|region| region.state_ended()));
         let mut upgrade = None;
-        if let Some(client) = take_upgrade(&mut request) {
+        if let Some(client) = Upgrade::take(&mut request) {
             // The handler gets one end of a pipe instead of the client's connection, which could not be taken back.
             let (for_handler, pipe) = stream::upgrade_pipe().await.map_err(Error::Retry)?;
             request.extensions_mut().insert(for_handler);
@@ -203,20 +203,20 @@ impl<S: Shard> Proxy<S> {
         let response = self.run_locally(request, next).await?;
         let ended = || {
             let owner_changed = self.relay.owner_changed(key.as_bytes(), self.node.id());
-            async move {
+            Ending::at(async move {
                 tokio::select! {
                     Some(()) = state_ended => {}
                     () = owner_changed => {}
                 }
-            }
-            .boxed()
+            })
         };
         Ok(match upgrade.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS) {
             Some((client, pipe)) => {
                 tokio::spawn(stream::relay(client, pipe, ended()));
                 response
             }
-            None => stream::end_with(response, ended),
+            None if stream::declared_length(&response).is_some() => response,
+            None => stream::end_with(response, ended()),
         })
     }
 }

@@ -18,6 +18,8 @@ use tokio::signal::unix::{Signal as Signals, SignalKind, signal};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
+use crate::mutex::lock;
+
 /// Time for which killed processes may take to exit. One that is blocked in the kernel can take for ever.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -26,41 +28,55 @@ const KILL_POLL: Duration = Duration::from_millis(2);
 
 /// The application's processes. Use it on one thread only: a process id stays valid until that thread reaps it.
 pub(super) struct Child {
+    /// `None` once it was run.
+    command: std::sync::Mutex<Option<Command>>,
     /// Id of the first process, and of its process group.
-    pid: Pid,
+    pid: OnceLock<Pid>,
     exits: Mutex<Signals>,
     status: OnceLock<ExitStatus>,
     kill_reason: OnceLock<String>,
 }
 
 impl Child {
-    pub fn spawn(mut command: Command) -> io::Result<Child> {
+    pub fn new(command: Command) -> io::Result<Child> {
         set_child_subreaper(Some(getpid()))?;
-        let exits = Mutex::new(signal(SignalKind::child())?);
-        // A separate process group also keeps a terminal's Ctrl-C from the application until its regions have left.
-        let pid = Pid::from_child(&command.process_group(0).spawn()?);
-        Ok(Child { pid, exits, status: OnceLock::new(), kill_reason: OnceLock::new() })
+        let (exits, (pid, status, kill_reason)) =
+            (Mutex::new(signal(SignalKind::child())?), Default::default());
+        Ok(Child { command: Some(command).into(), pid, exits, status, kill_reason })
     }
 
-    pub fn id(&self) -> i32 {
-        self.pid.as_raw_nonzero().get()
+    /// Starts the application with further variables, and returns its process id. Succeeds only once.
+    pub fn start(&self, variables: &[(&str, String)]) -> io::Result<i32> {
+        let mut command = lock(&self.command).take().ok_or(io::ErrorKind::AlreadyExists)?;
+        // A separate process group also keeps a terminal's Ctrl-C from the application until its regions have left.
+        let child = command.envs(variables.iter().cloned()).process_group(0).spawn()?;
+        Ok(self.pid.get_or_init(|| Pid::from_child(&child)).as_raw_nonzero().get())
+    }
+
+    pub fn has_started(&self) -> bool {
+        self.pid.get().is_some()
+    }
+
+    /// Returns the id of the first process, unless it has been reaped.
+    fn running(&self) -> Option<Pid> {
+        self.pid.get().copied().filter(|_| self.status.get().is_none())
     }
 
     /// Sends a signal to the process group, unless its first process has been reaped.
     pub fn signal(&self, signal: Signal) {
-        if self.status.get().is_none() {
+        if let Some(pid) = self.running() {
             // An error only means that the processes have just exited. The first may have left its group.
-            let _ = kill_process_group(self.pid, signal).or_else(|_| kill_process(self.pid, signal));
+            let _ = kill_process_group(pid, signal).or_else(|_| kill_process(pid, signal));
         }
     }
 
     /// Kills the application, unless it has exited. `why` completes "the application was killed, because".
     pub fn kill(&self, why: String) {
         self.reap();
-        if self.status.get().is_none() {
+        if let Some(pid) = self.running() {
             self.kill_reason.get_or_init(|| why);
             self.signal(Signal::KILL);
-            let _ = kill_process(self.pid, Signal::KILL);
+            let _ = kill_process(pid, Signal::KILL);
         }
     }
 
@@ -71,14 +87,14 @@ impl Child {
     /// Returns whether a signal such as SIGSTOP has paused the first process.
     pub fn is_paused(&self) -> bool {
         let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-        matches!(waitid(WaitId::Pid(self.pid), options), Ok(Some(_)))
+        self.running().is_some_and(|pid| matches!(waitid(WaitId::Pid(pid), options), Ok(Some(_))))
     }
 
     /// Reaps all children that have exited. Returns whether any is left.
     fn reap(&self) -> bool {
         loop {
             match wait(WaitOptions::NOHANG) {
-                Ok(Some((pid, status))) if pid == self.pid => {
+                Ok(Some((pid, status))) if self.pid.get() == Some(&pid) => {
                     self.status.get_or_init(|| ExitStatus::from_raw(status.as_raw()));
                 }
                 Ok(Some(_)) | Err(Errno::INTR) => {}
@@ -109,7 +125,9 @@ impl Child {
     }
 
     /// Kills all descendants. Returns the exit status of the first process, or `None` if any process is left.
+    /// An application that has not started counts as successful, and can no longer start.
     pub async fn kill_all(&self) -> Option<ExitStatus> {
+        lock(&self.command).take();
         self.signal(Signal::KILL);
         let kill = async {
             while self.reap() {
@@ -118,7 +136,7 @@ impl Child {
             }
         };
         timeout(KILL_TIMEOUT, kill).await.ok()?;
-        self.status.get().copied()
+        Some(self.status.get().copied().unwrap_or_default())
     }
 }
 

@@ -22,6 +22,9 @@ const MAX_LOAD: u64 = 1_000_000_000;
 /// Maximum epoch in a storage. JSON carries every number up to it exactly.
 const MAX_EPOCH: u64 = 1 << 53;
 
+/// The advice after a failure of `open` or `close`.
+pub(super) const NO_HOOKS: &str = "If the application has no hooks, pass --no-hooks";
+
 /// Number of characters of a response that an error quotes.
 const QUOTED_CHARS: usize = 120;
 
@@ -96,7 +99,7 @@ impl Reply {
                     ),
                 })
             }
-            _ => Err(RegionError::new(self.wrong("expected status 200, or 404 if there is no such hook"))),
+            _ => Err(RegionError::new(self.wrong(&format!("expected status 200 or 404. {NO_HOOKS}")))),
         }
     }
 

@@ -11,23 +11,26 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
 use futures_util::FutureExt as _;
-use futures_util::future::join_all;
-use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
+use futures_util::future::OptionFuture;
+use rustix::process::Signal;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::app::App;
 use super::child::Child;
+use super::hooks::Hook;
+use super::owner::End;
+use super::port::{self, Descriptors};
 use super::proxy::{Port, Proxy};
-use super::regions::{Host, Server};
+use super::regions::{Host, RunningCall, Server};
 use super::{Config, Rule, keyspace};
 use crate::shard::KeyspaceKind;
 use crate::shard::forward::Forwarder;
 use crate::shard::http::relay::Relay;
 use crate::shard::http::{Listener, serve};
 use crate::supervisor::{FINAL_CERTIFY_TIMEOUT, StopSignals, exit_certificate};
-use crate::{Epoch, HeartbeatTask, HeartbeatTaskOptions, Incarnation, TaskEnd, new_incarnation};
+use crate::{HeartbeatTask, HeartbeatTaskOptions, Incarnation, TaskEnd, new_incarnation};
 
 /// Exit code after a failure that has no code of the application.
 const EXIT_FAILURE: u8 = 1;
@@ -40,6 +43,9 @@ const LINGER: Duration = Duration::from_millis(250);
 
 /// The part of a shutdown that is kept for the application, up to half of the time limit.
 const APP_STOP_TIME: Duration = Duration::from_secs(2);
+
+/// Duration of the hook `close` from which a shutdown stops moving one region at a time.
+const SLOW_CLOSE: Duration = Duration::from_millis(250);
 
 const JOIN_POLL: Duration = Duration::from_millis(10);
 
@@ -62,29 +68,41 @@ impl From<String> for Exit {
     }
 }
 
-/// Runs a sidecar until its application exits, or until SIGTERM or SIGINT. `status` is the port for `/ready` and
-/// `/metrics`.
+/// The ports on which a sidecar listens.
+pub struct Ports {
+    /// The port for other sidecars and for clients.
+    pub advertised: Listener,
+    /// The port for clients only.
+    pub public: Option<TcpListener>,
+    /// The port for `/ready` and `/metrics`.
+    pub status: Option<TcpListener>,
+}
+
+/// Runs a sidecar until its application exits, or until SIGTERM, SIGINT or SIGHUP.
 ///
 /// `command` must call [`end_with_parent`](crate::end_with_parent) before it runs the application. Use a single-threaded
 /// runtime, in a process without other children.
-pub async fn run(config: Config, command: Command, port: Listener, status: Option<TcpListener>) -> Exit {
+pub async fn run(config: Config, command: Command, ports: Ports) -> Exit {
     let mut signals = match StopSignals::install() {
         Ok(signals) => signals,
         Err(error) => return format!("cannot install a signal handler: {error}").into(),
     };
-    let sidecar = match Sidecar::start(config, command, port, status).await {
+    let sidecar = match Sidecar::start(config, command, ports).await {
         Ok(sidecar) => sidecar,
         Err(why) => return why.into(),
     };
-    let child = &sidecar.host.child;
     let exit = tokio::select! {
         biased;
-        status = child.exited() => sidecar.describe_crash(status),
-        _ = signals.recv() => tokio::select! {
+        exit = sidecar.crashed() => Some(exit),
+        _ = signals.recv() => None,
+        exit = sidecar.serve() => Some(exit),
+    };
+    let exit = match exit {
+        Some(exit) => exit,
+        None => tokio::select! {
             exit = sidecar.shut_down() => exit,
             _ = signals.recv() => "a second signal ended the shutdown".to_owned().into(),
         },
-        exit = sidecar.serve() => exit,
     };
     sidecar.finish().await;
     exit
@@ -95,9 +113,9 @@ struct Sidecar {
     heartbeats: HeartbeatTask,
     incarnation: Incarnation,
     forwarder: Arc<Forwarder>,
-    /// The server of the advertised port.
-    server: JoinHandle<std::io::Result<()>>,
-    /// Set once the application has responded, and the heartbeats have started.
+    /// The servers of the ports for clients and other sidecars.
+    servers: Vec<JoinHandle<()>>,
+    /// Set once the heartbeats have started.
     has_started: std::cell::Cell<bool>,
 }
 
@@ -113,24 +131,22 @@ impl Sidecar {
     async fn start(
         config: Config,
         mut command: Command,
-        port: Listener,
-        status: Option<TcpListener>,
+        Ports { advertised, public, status }: Ports,
     ) -> Result<Sidecar, String> {
         let (own, own_addr) = listen_on_loopback(0).await?;
         // Binding shows that no other program would get the calls. The application binds the port again.
         let (_, app_addr) = listen_on_loopback(config.app_port.unwrap_or(0))
             .await
             .map_err(|why| format!("{why}. Stop the process that uses the port, or change --app-port"))?;
-        let app = App::new(app_addr)?;
+        let app = App::new(app_addr, config.has_http2)?;
         command.env("PORT", app_addr.port().to_string()).env("METASRV_SIDECAR", format!("http://{own_addr}"));
         let child =
-            Child::spawn(command).map_err(|error| format!("cannot start the application: {error}"))?;
-        tracing::info!(pid = child.id(), port = app_addr.port(), "started the application");
-        // Each request needs two descriptors. The application keeps its own limit, and a failure keeps this one's.
-        let maximum = getrlimit(Resource::Nofile).maximum;
-        let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+            Child::new(command).map_err(|error| format!("cannot supervise the application: {error}"))?;
+        let (descriptors, host) = (Descriptors::raise(), Arc::new(Host::new(config, app, child)));
+        if !host.config.runs_while_owner {
+            host.start_app(&[])?;
+        }
 
-        let host = Arc::new(Host::new(config, app, child));
         let (config, incarnation) = (&host.config, new_incarnation());
         let mut options = HeartbeatTaskOptions::new(
             config.client.clone(),
@@ -138,13 +154,15 @@ impl Sidecar {
             Arc::new(Server(Arc::clone(&host))),
         );
         (options.info, options.incarnation) = (config.info.clone(), Some(incarnation));
-        options.info.port_has_tls = port.has_tls();
+        options.info.port_has_tls = advertised.has_tls();
         options.handlers.push(Arc::clone(&host) as _);
         let heartbeats = HeartbeatTask::try_new(options.with_keyspaces([&config.keyspace]))
             .map_err(|it| it.to_string())?;
         heartbeats.keeper().index_ranges();
         // Without the port for `/ready`, no rollout waits for the result of a trial.
-        heartbeats.keeper().act_as_sidecar(config.has_work && status.is_some());
+        if config.has(Rule::SlowStopIsReported) {
+            heartbeats.keeper().act_as_sidecar(config.has_work && status.is_some());
+        }
         host.keeper.get_or_init(|| Arc::downgrade(heartbeats.keeper()));
 
         let find_kind = Box::new(|| std::future::ready(Some(KeyspaceKind::Hash)).boxed());
@@ -156,27 +174,34 @@ impl Sidecar {
             metrics,
             find_kind,
         ));
-        if !config.routes.is_empty() {
+        if config.routes_requests() {
             tokio::spawn(Arc::clone(&forwarder).prefetch_routes());
         }
-        let proxy = Arc::new(Proxy::new(Arc::clone(&host), Relay::new(Arc::clone(&forwarder))));
-        tokio::spawn(serve(Listener::plain(own), proxy.router(Port::App)));
-        let server = tokio::spawn(serve(port, proxy.router(Port::Public)));
+        let proxy =
+            Arc::new(Proxy::new(Arc::clone(&host), Relay::new(Arc::clone(&forwarder)), descriptors.streams));
+        let open =
+            |listener, port| tokio::spawn(port::serve(listener, port, Arc::clone(&proxy), descriptors));
+        open(Listener::plain(own), Port::App);
+        let mut servers = vec![open(advertised, Port::Advertised)];
+        servers.extend(public.map(|tcp| open(Listener::plain(tcp), Port::Public)));
         if let Some(status) = status {
             tokio::spawn(serve(Listener::plain(status), status_router(&host, proxy, &forwarder)));
         }
-        Ok(Sidecar { host, heartbeats, incarnation, forwarder, server, has_started: false.into() })
+        Ok(Sidecar { host, heartbeats, incarnation, forwarder, servers, has_started: false.into() })
     }
 
-    /// Joins the cluster once the application responds. Returns only after a failure of the sidecar's own.
+    fn close_ports(&self) {
+        self.servers.iter().for_each(JoinHandle::abort);
+    }
+
+    /// Joins the cluster once the application responds. Returns after a failure of the sidecar's own, or when
+    /// the application has ended with its region.
     async fn serve(&self) -> Exit {
         let config = &self.host.config;
-        if let Err(why) = self.host.app.first_response(config.start_timeout).await {
-            return format!(
-                "the application did not start within {:?} (--start-timeout): {why}",
-                config.start_timeout
-            )
-            .into();
+        if !config.runs_while_owner
+            && let Err(why) = self.host.first_response().await
+        {
+            return format!("the application {why}").into();
         }
         self.has_started.set(true);
         self.heartbeats.start();
@@ -193,6 +218,11 @@ impl Sidecar {
         };
         let end = tokio::select! {
             end = self.heartbeats.ended() => end,
+            () = self.ended(End::HandedOver) => {
+                self.shut_down().await;
+                let why = "the application was stopped, because its region has left. Restart the sidecar as a spare";
+                return Exit { code: exit_code(self.host.child.exited().await), why: Some(why.to_owned()) };
+            }
             ((), end) = async { tokio::join!(join, self.kill_if_hung()) } => end,
         };
         match end {
@@ -207,15 +237,49 @@ impl Sidecar {
 
     /// Kills the application once it stops responding. Never returns.
     async fn kill_if_hung<T>(&self) -> T {
-        let Host { config, app, child, .. } = &*self.host;
+        let Host { config, child, .. } = &*self.host;
         if !config.hang_timeout.is_zero() && config.has(Rule::HungAppIsKilled) {
-            app.hangs(config.hang_timeout).await;
+            self.host.hangs().await;
             if !child.is_paused() {
                 self.host.blame_oldest_call();
             }
             child.kill(format!("it did not respond for {:?} (--hang-timeout)", config.hang_timeout));
         }
         std::future::pending().await
+    }
+
+    /// Resolves when the application has exited without being asked to.
+    async fn crashed(&self) -> Exit {
+        if self.host.config.runs_while_owner {
+            self.ended(End::Died).await;
+            if !self.host.child.has_started() {
+                return "the application could not be started".to_owned().into();
+            }
+        }
+        self.describe_crash(self.host.child.exited().await)
+    }
+
+    /// Resolves when an application that runs while its sidecar owns a region has ended in this way.
+    async fn ended(&self, end: End) {
+        // The host keeps the sender.
+        let _ = self.host.end.subscribe().wait_for(|it| *it == Some(end)).await;
+    }
+
+    /// Resolves with the reason once a shutdown should close all regions together. metasrv moves one at a time.
+    async fn must_hurry(&self, until: Instant) -> String {
+        let is_slow = |call: &RunningCall| call.hook == Hook::Close && call.began.elapsed() >= SLOW_CLOSE;
+        while Instant::now() < until {
+            if self.host.running_calls().iter().any(is_slow) {
+                return "the hook close is slow, so the others were closed together".to_owned();
+            }
+            if self.host.end.borrow().is_some() {
+                // A migration ends meanwhile. A split or a merge would wait for this sidecar.
+                sleep(SLOW_CLOSE).await;
+                return "the application has ended".to_owned();
+            }
+            sleep(JOIN_POLL).await;
+        }
+        "the shutdown timeout expired".to_owned()
     }
 
     /// Moves the regions away, finishes the requests in progress, and then stops the application.
@@ -228,30 +292,29 @@ impl Sidecar {
         self.forwarder.begin_stop();
         if self.has_started.get() && config.has(Rule::RegionsLeaveFirst) {
             let leave = async {
-                if let Err(error) = self.heartbeats.shutdown(config.shutdown_timeout - reserve).await {
-                    tracing::warn!(%error, "some regions will have no owner until another sidecar starts");
+                let limit = config.shutdown_timeout - reserve / 2;
+                let hurry = self.must_hurry(began + limit.saturating_sub(reserve));
+                let close =
+                    OptionFuture::from(config.has(Rule::CloseIsBeforeReport).then(|| self.host.close_all()));
+                if let Err(error) = self.heartbeats.shutdown_with(limit, hurry, close.map(drop)).await {
+                    tracing::warn!(%error, "the remaining regions fail over, as soon as another sidecar runs");
                 }
                 let finish = async {
-                    join_all(
-                        self.host
-                            .region_ids()
-                            .into_iter()
-                            .map(|id| self.host.close_below(id, Epoch(u64::MAX))),
-                    )
-                    .await;
+                    self.host.close_all().await;
                     sleep(LINGER).await;
-                    self.server.abort();
+                    self.close_ports();
                     self.forwarder.drain().await;
                 };
-                let _ = timeout_at(began + config.shutdown_timeout - reserve / 2, finish).await;
+                let _ = timeout_at(began + limit, finish).await;
             };
             tokio::select! {
                 biased;
-                status = child.exited() => return self.describe_crash(status),
+                exit = self.crashed() => return exit,
                 () = leave => {}
                 () = self.kill_if_hung() => {}
             }
         }
+        self.host.is_ending.send_replace(true);
         child.signal(Signal::TERM);
         if timeout_at(began + config.shutdown_timeout, child.all_exited()).await.is_err() {
             tracing::warn!(
@@ -310,7 +373,7 @@ impl Sidecar {
             }
         }
         // Requests in progress can still be forwarded to the next owners.
-        self.server.abort();
+        self.close_ports();
         let _ = timeout(config.shutdown_timeout, self.forwarder.drain()).await;
     }
 }
@@ -335,7 +398,8 @@ fn status_router(host: &Arc<Host>, proxy: Arc<Proxy>, forwarder: &Arc<Forwarder>
     };
     let metrics = move || {
         let requests = ("requests", "Running and waiting requests of a sidecar.", proxy.requests());
-        let text = for_metrics.metrics.render(for_metrics.region_ids().len(), &[requests]);
+        let streams = ("streams", "Open streams of a sidecar.", proxy.streams());
+        let text = for_metrics.metrics.render(for_metrics.region_ids().len(), &[requests, streams]);
         std::future::ready(([(CONTENT_TYPE, prometheus::TEXT_FORMAT)], text))
     };
     axum::Router::new().route("/ready", get(ready)).route("/metrics", get(metrics))

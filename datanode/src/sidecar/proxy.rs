@@ -1,45 +1,44 @@
-//! [`Proxy`]: passes each client's request to the application of its key's owner, or to the local application.
+//! [`Proxy`]: admits each client's request, finds its key, and sends it to the key's owner or to the local application.
 
-use std::pin::pin;
+use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use axum::body::{Body, Bytes};
-use axum::extract::Request;
+use axum::body::{Body, Bytes, HttpBody};
+use axum::extract::{ConnectInfo, Request};
+use axum::http::header::{ACCEPT, CONNECTION, HOST, UPGRADE};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
-use axum::response::{IntoResponse as _, Response};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
+use axum::response::Response;
+use hyper::body::Frame;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::Instant;
 use tonic::Status;
 
 use super::Rule;
-use super::app::CallError;
-use super::hooks::hex;
+use super::key::{self, is_reserved};
 use super::path::{Target, classify};
-use super::regions::{Host, Overrun};
-use crate::shard::error::record_outcome;
-use crate::shard::http::relay::{Relay, from_status};
-use crate::shard::http::{headers, read_body};
-use crate::shard::metrics::Operation;
-use crate::shard::node::ADMIT_WAIT;
-use crate::shard::{Error, Result};
-use crate::{RequestKind, Route, WriteGuard};
+use super::refusal::Refusal;
+use super::region::MAX_DEPTH;
+use super::regions::Host;
+use super::upload::{MAX_BUFFERED_BYTES, Upload};
+use crate::Route;
+use crate::shard::Error;
+use crate::shard::error::{RETRY, has_outcome};
+use crate::shard::http::headers;
+use crate::shard::http::relay::Relay;
+use crate::shard::http::stream::{self, Gate, Kept};
 
 /// Maximum number of running and waiting requests.
 const MAX_REQUESTS: usize = 1_024;
 
-/// Maximum size of a response body. [`read_body`] has the same limit for a request.
-const MAX_BODY_BYTES: usize = 2 << 20;
+/// Time limit for forwarding an upload that is never silent.
+const MAX_UPLOAD_TIME: Duration = Duration::from_secs(365 * 86_400);
 
-/// Maximum length of a chain of requests that applications send while they handle one.
-const MAX_DEPTH: u64 = 8;
-
-const REGION: HeaderName = HeaderName::from_static("metasrv-region");
-const EPOCH: HeaderName = HeaderName::from_static("metasrv-epoch");
-const PLACE: HeaderName = HeaderName::from_static("metasrv-place");
 const DEPTH: HeaderName = HeaderName::from_static("metasrv-depth");
+const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
 /// The keyspace of the sidecar that has forwarded a request. Its target's address may belong to another one by now.
 const KEYSPACE: HeaderName = HeaderName::from_static("metasrv-keyspace");
@@ -47,68 +46,93 @@ const KEYSPACE: HeaderName = HeaderName::from_static("metasrv-keyspace");
 /// The port on which a request has arrived.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Port {
-    /// The advertised port.
+    /// `--addr`, for other sidecars and for clients.
+    Advertised,
+    /// `--public-addr`, for clients only.
     Public,
     /// The loopback port in `METASRV_SIDECAR`.
     App,
 }
 
 /// A request that has passed all checks. It counts against [`MAX_REQUESTS`] until it is dropped.
-struct Admitted {
+pub(super) struct Admitted {
     /// The key of a routed request.
-    key: Option<String>,
-    parts: Parts,
-    body: Bytes,
-    depth: u64,
+    pub key: Option<String>,
+    pub parts: Parts,
+    pub upload: Upload,
+    pub depth: usize,
     _counted: (OwnedSemaphorePermit, Arc<()>),
 }
 
 impl Admitted {
-    /// Returns the request without the sidecar's headers.
-    fn request(&self) -> Request {
-        Request::from_parts(self.parts.clone(), Body::from(self.body.clone()))
-    }
-
-    fn depth_header(&self) -> Option<(HeaderName, HeaderValue)> {
-        (self.depth > 0).then(|| (DEPTH, self.depth.into()))
+    /// Returns the request for one attempt. `gate` checks the chunks of a streamed body.
+    pub fn request(&self, gate: impl FnOnce() -> Option<Gate>) -> Result<Request, Error> {
+        let body = self.upload.body(gate).ok_or_else(too_large)?;
+        let mut request = Request::from_parts(self.parts.clone(), body);
+        request.headers_mut().extend((self.depth > 0).then(|| (DEPTH, self.depth.into())));
+        Ok(request)
     }
 }
 
+fn too_large() -> Error {
+    Error::Retry("a sidecar has refused the request, which is too large to send it again".to_owned())
+}
+
 pub(super) struct Proxy {
-    host: Arc<Host>,
-    relay: Relay,
+    pub host: Arc<Host>,
+    pub relay: Relay,
     slots: Arc<Semaphore>,
+    stream_slots: Arc<Semaphore>,
+    max_streams: usize,
     /// The value of [`KEYSPACE`].
     keyspace: Option<HeaderValue>,
 }
 
-/// Removes the headers that only a sidecar may set. Some servers treat an underscore as a hyphen.
-fn remove_reserved(headers: &mut HeaderMap) {
-    let is_reserved = |name: &&HeaderName| {
-        name.as_str().strip_prefix("metasrv").is_some_and(|it| it.starts_with(['-', '_']))
-    };
-    for name in headers.keys().filter(is_reserved).cloned().collect::<Vec<_>>() {
+/// Removes the headers that only a sidecar may set.
+pub(super) fn remove_reserved(headers: &mut HeaderMap) {
+    for name in headers.keys().filter(|name| is_reserved(name)).cloned().collect::<Vec<_>>() {
         headers.remove(name);
     }
 }
 
-fn refusal(status: StatusCode, why: &str) -> Response {
-    (status, format!("{why}\n")).into_response()
+/// Brings a request into the form in which the key's owner will see it, so that both find the same key. Returns whether it
+/// asks for an upgrade.
+fn normalize(parts: &mut Parts, is_forwarded: bool) -> bool {
+    // After an upgrade to another version of HTTP, further requests would reach any key and any hook.
+    let carries_http =
+        |protocol: &str| ["h2", "http", "tls"].iter().any(|it| protocol.to_ascii_lowercase().starts_with(it));
+    let is_upgrade = headers::wants_upgrade(&parts.headers)
+        && !headers::members(&parts.headers, UPGRADE).any(carries_http);
+    if parts.headers.contains_key(CONNECTION) {
+        headers::remove_hop_by_hop(&mut parts.headers, is_upgrade);
+    }
+    if let Some(authority) = parts.uri.authority() {
+        // Between sidecars, HTTP/2 names the receiver as the authority.
+        let host = HeaderValue::from_str(authority.as_str()).ok().filter(|_| !is_forwarded);
+        parts.headers.extend(host.map(|host| (HOST, host)));
+        parts.uri = parts.uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
+    }
+    is_upgrade
+}
+
+/// Appends the client's address to `X-Forwarded-For`, in one line.
+fn append_client(parts: &mut Parts) {
+    let Some(ConnectInfo(client)) = parts.extensions.get::<ConnectInfo<SocketAddr>>() else { return };
+    let client = client.ip().to_canonical().to_string();
+    let earlier = headers::members(&parts.headers, FORWARDED_FOR).filter(|hop| !hop.is_empty());
+    let hops = HeaderValue::try_from(earlier.chain([client.as_str()]).collect::<Vec<_>>().join(", "));
+    parts.headers.extend(hops.ok().map(|hops| (FORWARDED_FOR, hops)));
 }
 
 impl Proxy {
-    pub fn new(host: Arc<Host>, relay: Relay) -> Proxy {
+    pub fn new(host: Arc<Host>, mut relay: Relay, max_streams: usize) -> Proxy {
+        relay.ends_above = MAX_BUFFERED_BYTES as u64;
+        if host.app.is_http2 {
+            relay.use_http2();
+        }
         let keyspace = HeaderValue::from_str(&host.config.keyspace).ok();
-        Proxy { host, relay, slots: Arc::new(Semaphore::new(MAX_REQUESTS)), keyspace }
-    }
-
-    /// Returns the service for one port.
-    pub fn router(self: &Arc<Self>, port: Port) -> axum::Router {
-        let proxy = Arc::clone(self);
-        axum::Router::new().fallback(move |request: Request| {
-            let proxy = Arc::clone(&proxy);
-            async move { proxy.relay.close_if_stopping(proxy.serve(request, port).await) }
-        })
+        let [slots, stream_slots] = [MAX_REQUESTS, max_streams].map(|slots| Arc::new(Semaphore::new(slots)));
+        Proxy { host, relay, slots, stream_slots, max_streams, keyspace }
     }
 
     /// Returns the number of running and waiting requests.
@@ -116,162 +140,166 @@ impl Proxy {
         MAX_REQUESTS - self.slots.available_permits()
     }
 
-    async fn serve(self: &Arc<Self>, request: Request, port: Port) -> Response {
-        let (config, forwarder) = (&self.host.config, &self.relay.forwarder);
-        let key = match classify(&config.routes, request.uri().path()) {
-            Target::Owner(key) => Some(key),
+    /// Returns the number of open streams.
+    pub fn streams(&self) -> usize {
+        self.max_streams - self.stream_slots.available_permits()
+    }
+
+    pub async fn respond(self: &Arc<Self>, request: Request, port: Port) -> Response {
+        let headers = request.headers();
+        let is_forwarded =
+            port != Port::Public && headers.contains_key(KEYSPACE) && headers::is_forwarded(headers);
+        let is_grpc = self.host.app.is_http2 && !is_forwarded && stream::is_grpc(headers);
+        let response = self.serve(request, port, is_forwarded).await;
+        self.relay.close_if_stopping(response.unwrap_or_else(if is_grpc {
+            Refusal::into_grpc
+        } else {
+            Refusal::into_http
+        }))
+    }
+
+    fn find_key(&self, parts: &Parts) -> Result<Option<String>, Refusal> {
+        let config = &self.host.config;
+        match classify(&config.routes, parts.uri.path()) {
+            Target::Owner(key) => Ok(Some(key)),
             Target::Hook if config.has(Rule::HooksAreHidden) => {
-                return refusal(StatusCode::NOT_FOUND, "paths below /metasrv are reserved for the sidecar");
+                Err(Refusal::new(StatusCode::NOT_FOUND, "paths below /metasrv are reserved for the sidecar"))
             }
-            Target::Local | Target::Hook => None,
-            Target::Invalid(why) => return refusal(StatusCode::BAD_REQUEST, why),
-        };
-        let sender = request.headers().get(KEYSPACE).filter(|_| headers::is_forwarded(request.headers()));
-        if sender.is_some_and(|keyspace| key.is_none() || *keyspace != *config.keyspace) {
-            let why = format!(
-                "the sidecar at {} has no such route for that keyspace. Compare its --route",
-                config.addr
-            );
-            return Error::Retry(why).into_response();
+            Target::Local | Target::Hook => key::find(&config.keys, &parts.uri, &parts.headers)
+                .map_err(|why| Refusal::new(StatusCode::BAD_REQUEST, why)),
+            Target::Invalid(why) => Err(Refusal::new(StatusCode::BAD_REQUEST, why)),
         }
-        let is_forwarded = sender.is_some();
-        let depth =
-            request.headers().get(DEPTH).and_then(|depth| depth.to_str().ok()?.parse().ok()).unwrap_or(0_u64);
+    }
+
+    fn stream_slot(&self) -> Result<Arc<OwnedSemaphorePermit>, Error> {
+        let slot = Arc::clone(&self.stream_slots).try_acquire_owned();
+        slot.map(Arc::new).map_err(|_| Error::overloaded(&format!("{} streams are open", self.max_streams)))
+    }
+
+    async fn serve(
+        self: &Arc<Self>,
+        request: Request,
+        port: Port,
+        is_forwarded: bool,
+    ) -> Result<Response, Refusal> {
+        let (config, (mut parts, body)) = (&self.host.config, request.into_parts());
+        let is_upgrade = normalize(&mut parts, is_forwarded);
+        let key = self.find_key(&parts)?;
+        if is_forwarded && (key.is_none() || parts.headers.get(KEYSPACE) != self.keyspace.as_ref()) {
+            let addr = &config.addr;
+            let why = format!(
+                "the sidecar at {addr} has no such route for that keyspace. Compare its --route and --key"
+            );
+            return Err(Error::Retry(why).into());
+        }
+        let depth = || {
+            parts.headers.get(DEPTH).and_then(|depth| depth.to_str().ok()?.parse().ok()).unwrap_or(0_usize)
+        };
         let depth = match port {
-            Port::App => depth.saturating_add(1),
-            Port::Public if is_forwarded => depth,
-            Port::Public => 0,
+            Port::App => depth().saturating_add(1),
+            _ if is_forwarded => depth(),
+            _ => 0,
         };
         if depth > MAX_DEPTH {
-            return refusal(
+            return Err(Refusal::new(
                 StatusCode::LOOP_DETECTED,
-                &format!("requests are nested more than {MAX_DEPTH} deep"),
-            );
+                format!("requests are nested more than {MAX_DEPTH} deep"),
+            ));
         }
-        let Ok(slot) = Arc::clone(&self.slots).try_acquire_owned() else {
-            return Error::overloaded(&format!("{MAX_REQUESTS} requests are in progress")).into_response();
-        };
-        let counted = (slot, forwarder.track_request());
-        let (mut parts, body) = request.into_parts();
+        let slot = Arc::clone(&self.slots).try_acquire_owned();
+        let slot =
+            slot.map_err(|_| Error::overloaded(&format!("{MAX_REQUESTS} requests are in progress")))?;
+        let wants_events =
+            || headers::members(&parts.headers, ACCEPT).any(|it| it.starts_with("text/event-stream"));
+        let stream_slot = (is_upgrade || wants_events()).then(|| self.stream_slot()).transpose()?;
+        if let Some(slot) = stream_slot.clone().filter(|_| is_upgrade) {
+            parts.extensions.insert(Kept(slot));
+        }
         if config.has(Rule::HeadersAreRemoved) {
             remove_reserved(&mut parts.headers);
         }
-        let request = match read_body(Request::new(body), config.call_timeout).await {
-            Ok(body) => Arc::new(Admitted { key, parts, body, depth, _counted: counted }),
-            Err(response) => return *response,
-        };
+        if port == Port::Public {
+            append_client(&mut parts);
+        }
+        let counted = (slot, self.relay.forwarder.track_request());
+        // A gRPC client may wait for a response before it ends its request. A sidecar declares the length of a small body.
+        let reads_ahead = !self.host.app.is_http2 && (!is_forwarded || body.size_hint().exact().is_some());
+        let upload = Upload::new(body, reads_ahead, config.call_timeout).await?;
+        let request = Arc::new(Admitted { key, parts, upload, depth, _counted: counted });
         let response = match &request.key {
-            Some(key) if !is_forwarded => self.forward(key, &request).await,
-            _ => self.run_in_task(&request).await,
+            Some(key) if !is_forwarded => self.forward(key, &request).await?,
+            _ => self.run_in_task(&request).await?,
         };
-        response.unwrap_or_else(|status| from_status(&status))
+        request.upload.commit();
+        if stream::declared_length(&response).is_some_and(|length| length <= MAX_BUFFERED_BYTES as u64) {
+            return Ok(response);
+        }
+        let kept = match stream_slot.map_or_else(|| self.stream_slot(), Ok) {
+            Ok(slot) => Kept(slot),
+            Err(error) if request.parts.method.is_safe() => return Err(error.into()),
+            // The request has had its effect, so it goes on in its own slot.
+            Err(_) => Kept(request),
+        };
+        Ok(response.map(|body| Body::new(Counted { body, _kept: kept })))
     }
 
     async fn forward(self: &Arc<Self>, key: &str, request: &Arc<Admitted>) -> Result<Response, Status> {
+        let may_have_effect = &AtomicBool::new(false);
         let attempt = |route: Route| async move {
-            if route.node_id == self.relay.node_id {
-                return self.run_in_task(request).await;
+            if !request.upload.can_be_sent() {
+                return Ok(Err(too_large().into()));
             }
-            let mut outgoing = request.request();
-            let keyspace = self.keyspace.clone().map(|name| (KEYSPACE, name));
-            outgoing.headers_mut().extend(keyspace.into_iter().chain(request.depth_header()));
-            self.relay.send(key.as_bytes(), &route, outgoing).await
+            may_have_effect.store(true, Ordering::Relaxed);
+            let response = match route.node_id == self.relay.node_id {
+                true => self.run_in_task(request).await,
+                false => {
+                    let mut outgoing = request.request(|| None)?;
+                    outgoing.headers_mut().extend(self.keyspace.clone().map(|name| (KEYSPACE, name)));
+                    self.relay.send(key.as_bytes(), &route, outgoing).await
+                }
+            };
+            may_have_effect
+                .store(!response.as_ref().is_err_and(|it| has_outcome(it, RETRY)), Ordering::Relaxed);
+            response.map(Ok)
         };
         // Each layer of the forwarder would copy the large future.
         let send = |route| Box::pin(attempt(route));
         // A request whose response is lost may have crashed the application, and would crash the next one too.
         let is_repeatable = !self.host.config.has(Rule::LostResponseIsFinal);
-        self.relay.forwarder.forward(key.as_bytes(), is_repeatable, send).await
+        let silence = self.host.config.call_timeout;
+        let limit = if matches!(request.upload, Upload::Whole(_)) { silence } else { MAX_UPLOAD_TIME };
+        tokio::select! {
+            biased;
+            response = self.relay.forwarder.forward(key.as_bytes(), is_repeatable, limit, send) => response?,
+            () = request.upload.silence(silence) => Err(match may_have_effect.load(Ordering::Relaxed) {
+                true => Error::Unknown(format!("the request made no progress for {silence:?}")).into(),
+                false => Error::Retry(format!("no sidecar accepted the request within {silence:?}")).into(),
+            }),
+        }
     }
 
     /// Calls the local application. A handler goes on if its client disconnects, so the call has a task of its own.
     async fn run_in_task(self: &Arc<Self>, request: &Arc<Admitted>) -> Result<Response, Status> {
         let (proxy, request) = (Arc::clone(self), Arc::clone(request));
-        let task = tokio::spawn(async move {
-            match &request.key {
-                Some(key) => proxy.run_as_owner(key.as_bytes(), &request).await,
-                None => proxy.call(&request, None, None).await,
-            }
-        });
+        let task = tokio::spawn(Box::pin(async move { proxy.run_locally(&request).await }));
         Ok(task.await.map_err(|error| Error::Unknown(error.to_string()))??)
     }
+}
 
-    async fn run_as_owner(&self, key: &[u8], request: &Admitted) -> Result<Response> {
-        let not_owner = || Error::Retry("this sidecar does not own the key".to_owned());
-        let keeper = self.host.keeper().ok_or_else(not_owner)?;
-        let id = keeper.open_regions().find(key).ok_or_else(not_owner)?;
-        let admitted = keeper.admit(id, key, ADMIT_WAIT).await;
-        let mut guard = admitted.map_err(|error| Error::Retry(error.to_string()))?;
-        let region =
-            self.host.region(id).filter(|region| region.epoch == guard.epoch()).ok_or_else(not_owner)?;
-        let _call = region.enter().ok_or_else(not_owner)?;
-        let (kind, units) = match request.parts.method.is_safe() {
-            true => (RequestKind::Read, &region.reads),
-            false => (RequestKind::Write, &region.writes),
-        };
-        units.fetch_add(1, Ordering::Relaxed);
-        let place = HeaderValue::try_from(hex(&region.range.place(key)))
-            .map_err(|it| Error::Retry(it.to_string()))?;
-        let own = [(REGION, id.0.into()), (EPOCH, region.epoch.0.into()), (PLACE, place)];
-        let (began, tracked) = (Instant::now(), keeper.track_request(id, kind));
-        let response = self.call(request, Some(own), Some(&mut guard)).await;
-        let error = match response.as_ref().map(Response::status) {
-            Ok(status) if status.is_client_error() || status == StatusCode::NOT_IMPLEMENTED => {
-                Some(Error::rejected(""))
-            }
-            Ok(status) if status.is_server_error() => {
-                Some(Error::Failed(format!("a request got status {status}")))
-            }
-            Ok(_) => None,
-            Err(error) => Some(error.clone()),
-        };
-        self.host.metrics.observe(Operation::Request, began, error.as_ref());
-        record_outcome(tracked, error.as_ref());
-        response
-    }
+/// A streamed body, and its slot.
+struct Counted {
+    body: Body,
+    _kept: Kept,
+}
 
-    /// Sends a request with the sidecar's `own` headers, and returns the whole response if the guard is still valid.
-    async fn call(
-        &self,
-        request: &Admitted,
-        own: Option<[(HeaderName, HeaderValue); 3]>,
-        mut guard: Option<&mut WriteGuard>,
-    ) -> Result<Response> {
-        let (host, mut outgoing) = (&self.host, request.request());
-        headers::prepare_request(&mut outgoing, &self.relay.gateway, false);
-        outgoing.headers_mut().extend(own.into_iter().flatten().chain(request.depth_header()));
-        let call = pin!(host.app.send(outgoing, MAX_BODY_BYTES));
-        let sent = host.supervise(call, guard.as_deref_mut(), Duration::ZERO).await;
-        let mut response = match sent {
-            Ok(Ok(response)) => response.map(Body::from),
-            Ok(Err(CallError::TooLarge(status))) => {
-                let why =
-                    format!("the application responded with status {status} and over {MAX_BODY_BYTES} bytes");
-                return Ok(refusal(StatusCode::BAD_GATEWAY, &why));
-            }
-            Ok(Err(CallError::NotSent(why))) => {
-                return Err(Error::Retry(format!("cannot connect to the application: {why}")));
-            }
-            Ok(Err(CallError::Broken(why))) => {
-                return Err(Error::Unknown(format!("the application sent no complete response: {why}")));
-            }
-            Err(Overrun::Lease) => {
-                return Err(Error::Unknown("the request outlasted its region's lease".to_owned()));
-            }
-            Err(Overrun::CallTimeout) => {
-                return Err(Error::Unknown(format!(
-                    "the application did not respond within {:?}",
-                    host.config.call_timeout
-                )));
-            }
-        };
-        if let Some(guard) = guard.filter(|guard| guard.check().is_err()) {
-            host.renew(guard);
-            guard.check().map_err(|error| Error::Unknown(error.to_string()))?;
-        }
-        // An application that passes on the response of a nested request must not have its own request repeated.
-        remove_reserved(response.headers_mut());
-        headers::prepare_response(&mut response, &self.relay.gateway, false);
-        Ok(response)
+impl HttpBody for Counted {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        Pin::new(&mut self.body).poll_frame(cx)
     }
 }

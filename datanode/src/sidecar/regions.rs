@@ -4,19 +4,22 @@ use std::collections::BTreeMap;
 use std::os::unix::process::ExitStatusExt as _;
 use std::pin::{Pin, pin};
 use std::process::ExitStatus;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use axum::body::Bytes;
+use futures_util::future::{OptionFuture, join_all};
 use rustix::process::Signal;
-use tokio::sync::{OnceCell, OwnedRwLockReadGuard, RwLock, Semaphore, watch};
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::app::{App, CallError};
 use super::child::Child;
-use super::hooks::{self, Hook, Reply};
+use super::hooks::{Hook, NO_HOOKS, Reply};
+use super::liveness::Busy;
+use super::owner::{self, End};
+use super::region::Region;
 use super::{Config, Rule, work};
 use crate::mutex::lock;
 use crate::shard::Error;
@@ -48,38 +51,12 @@ const READ_GRACE: Duration = Duration::from_millis(50);
 /// Time for which an application that has closed a connection may exit by itself, and so keep its exit code.
 const EXIT_GRACE: Duration = Duration::from_millis(200);
 
-/// A region that the application has opened under one epoch.
-pub(super) struct Region {
-    pub id: RegionId,
-    pub epoch: Epoch,
-    pub range: KeyRange,
-    /// The request body of its hooks.
-    body: Bytes,
-    pub is_closed: watch::Sender<bool>,
-    /// Each call holds a read lock, so that `close` is the last call.
-    calls: Arc<RwLock<()>>,
-    /// Set once the hook `close` has returned.
-    forgotten: OnceCell<()>,
-    /// Whether a work call has returned.
-    pub has_worked: AtomicBool,
-    /// The load since the last heartbeat.
-    pub reads: AtomicU64,
-    pub writes: AtomicU64,
-}
-
-impl Region {
-    /// Begins a call. Returns `None` if the region is being closed.
-    pub fn enter(&self) -> Option<OwnedRwLockReadGuard<()>> {
-        Arc::clone(&self.calls).try_read_owned().ok().filter(|_| !*self.is_closed.borrow())
-    }
-}
-
 /// A hook's call that has not returned.
 #[derive(Clone, Copy)]
 pub(super) struct RunningCall {
     pub region: RegionId,
     pub hook: Hook,
-    began: Instant,
+    pub began: Instant,
     /// Whether no work call of the region has returned on this process.
     is_first: bool,
     /// Whether the call is a reason to kill the application.
@@ -100,6 +77,14 @@ pub(super) struct Host {
     pub metrics: Arc<Metrics>,
     pub keeper: OnceLock<Weak<RegionAliveKeeper>>,
     pub work_slots: Semaphore,
+    /// Set at the application's first response.
+    pub has_responded: watch::Sender<bool>,
+    /// Set before the application gets SIGTERM. It ends the streams without a key, for which a server would wait.
+    pub is_ending: watch::Sender<bool>,
+    /// With `--while-owner`: set once all processes of the application are gone.
+    pub end: watch::Sender<Option<End>>,
+    /// The time up to which open streams were counted as load.
+    streams_counted_at: Mutex<Instant>,
     /// Length of the leases that metasrv grants, in milliseconds. 0 before the first.
     lease_ms: AtomicU64,
     regions: Mutex<BTreeMap<RegionId, Arc<Region>>>,
@@ -110,8 +95,30 @@ impl Host {
     pub fn new(config: Config, app: App, child: Child) -> Host {
         let operations = [Operation::Forward, Operation::Load, Operation::Work, Operation::Request];
         let (metrics, work_slots) = (Arc::new(Metrics::new(&operations)), Semaphore::new(MAX_WORK_CALLS));
-        let (keeper, lease_ms, regions, running) = Default::default();
-        Host { config, app, child, metrics, keeper, work_slots, lease_ms, regions, running }
+        let (keeper, has_responded, is_ending, end, lease_ms, regions, running) = Default::default();
+        let streams_counted_at = Mutex::new(Instant::now());
+        Host {
+            config,
+            app,
+            child,
+            metrics,
+            keeper,
+            work_slots,
+            has_responded,
+            is_ending,
+            end,
+            streams_counted_at,
+            lease_ms,
+            regions,
+            running,
+        }
+    }
+
+    pub fn start_app(&self, variables: &[(&str, String)]) -> Result<(), String> {
+        let pid =
+            self.child.start(variables).map_err(|error| format!("cannot start the application: {error}"))?;
+        tracing::info!(pid, port = self.app.addr.port(), "started the application");
+        Ok(())
     }
 
     pub fn keeper(&self) -> Option<Arc<RegionAliveKeeper>> {
@@ -154,6 +161,10 @@ impl Host {
         }
     }
 
+    pub fn kill_margin(&self) -> Duration {
+        self.scaled(KILL_MARGIN)
+    }
+
     /// Returns whether a guard lasts long enough for a work call.
     pub fn has_time_for_work(&self, guard: &WriteGuard) -> bool {
         guard.until().since(SystemClock.now()) >= self.scaled(START_MARGIN)
@@ -170,22 +181,23 @@ impl Host {
         } else {
             *guard = later;
         }
+        self.region(guard.region()).into_iter().for_each(|region| region.share(guard));
     }
 
-    /// Awaits a call, and renews its guard meanwhile. Gives up `margin` before the guard expires, or after the call
-    /// timeout.
+    /// Awaits a call, and renews its guard meanwhile. Gives up `margin` before the guard expires, or after `limit`.
     pub async fn supervise<T>(
         &self,
         mut call: Pin<&mut impl Future<Output = T>>,
         mut guard: Option<&mut WriteGuard>,
         margin: Duration,
+        limit: Duration,
     ) -> Result<T, Overrun> {
         let (began, mut was_late) = (Instant::now(), false);
         loop {
             let lease = guard
                 .as_ref()
                 .map_or(Duration::MAX, |it| it.until().since(SystemClock.now()).saturating_sub(margin));
-            let left = lease.min(self.config.call_timeout.saturating_sub(began.elapsed()));
+            let left = lease.min(limit.saturating_sub(began.elapsed()));
             if left.is_zero() && was_late {
                 return Err(if lease.is_zero() { Overrun::Lease } else { Overrun::CallTimeout });
             }
@@ -218,18 +230,21 @@ impl Host {
             lock(&self.running).entry(key).and_modify(|call| call.is_at_fault |= is_at_fault);
         };
         let guard = guard.filter(|_| self.config.has(Rule::LateWorkKills));
-        let post = pin!(self.app.post(hook.path(), region.body.clone()));
-        let ended = match self.supervise(post, guard, self.scaled(KILL_MARGIN)).await {
-            Ok(Ok(response)) => {
-                Ok(Ok(Reply { hook, status: response.status(), body: Some(response.into_body()) }))
+        // Saving must not look like a hang of a server with one thread.
+        let busy = (hook != Hook::Work).then(|| self.app.liveness.begin_call());
+        let post = pin!(self.app.call_hook(hook.path(), region.body.clone()));
+        let ended = match self.supervise(post, guard, self.kill_margin(), self.config.call_timeout).await {
+            Ok(Ok((status, body))) => Ok(Ok(Reply { hook, status, body })),
+            Ok(Err(CallError::Reset(why))) if hook == Hook::Open => {
+                Ok(Err(format!("{hook} was reset ({why}). {NO_HOOKS}")))
             }
-            Ok(Err(CallError::TooLarge(status))) => Ok(Ok(Reply { hook, status, body: None })),
             Ok(Err(CallError::NotSent(why))) => Ok(Err(format!("cannot connect to the application: {why}"))),
-            Ok(Err(CallError::Broken(why))) => {
+            Ok(Err(CallError::Broken(why) | CallError::Reset(why))) => {
                 blame();
                 sleep(self.scaled(EXIT_GRACE)).await;
+                let advice = if hook == Hook::Open { format!(". {NO_HOOKS}") } else { String::new() };
                 Err(format!(
-                    "got no complete response ({why}). A hook must respond even after an error, with status 500"
+                    "got no complete response ({why}). A hook must respond even after an error, with status 500{advice}"
                 ))
             }
             // A move or an outage of metasrv has ended the lease, so the call would not harm the next owner.
@@ -245,6 +260,7 @@ impl Host {
         match ended {
             Ok(reply) => {
                 lock(&self.running).remove(&key);
+                busy.into_iter().for_each(Busy::answered);
                 reply
             }
             Err(why) => {
@@ -256,31 +272,18 @@ impl Host {
 
     async fn open(self: Arc<Self>, request: OpenRequest, range: KeyRange) -> Result<(), RegionError> {
         let (id, epoch, was_open) = (request.region, request.epoch, self.region(request.region).is_some());
-        self.close_below(id, epoch).await;
-        if let Some(part) = &request.take_over {
-            self.close_below(part.from, part.epoch).await;
-        }
+        let source = request.take_over.as_ref().map(|part| self.close_below(part.from, part.epoch));
+        tokio::join!(self.close_below(id, epoch), OptionFuture::from(source));
         if self.region(id).is_some() {
             return Ok(());
         }
-        let (body, is_closed) = (hooks::request(id, epoch, &range), watch::Sender::new(false));
-        let (calls, forgotten, has_worked, reads, writes) = Default::default();
-        let region = Arc::new(Region {
-            id,
-            epoch,
-            range,
-            body,
-            is_closed,
-            calls,
-            forgotten,
-            has_worked,
-            reads,
-            writes,
-        });
+        if self.config.runs_while_owner {
+            self.check_is_spare().await?;
+        }
+        let region = Arc::new(Region::new(id, epoch, range));
         if self.config.has(Rule::EachEpochOpens) || !(was_open || request.take_over.is_some()) {
             let began = Instant::now();
-            let opened = self.call(Hook::Open, &region, None).await.map_err(RegionError::new);
-            let opened = opened.and_then(|reply| reply.acknowledged(epoch));
+            let opened = self.announce(Hook::Open, &region).await;
             let error = opened.as_ref().err().map(|error| match error.storage_epoch {
                 Some(newest) => Error::Fenced { newest },
                 None => Error::failed(error),
@@ -298,21 +301,73 @@ impl Host {
         lock(&self.regions).insert(id, Arc::clone(&region));
         if self.config.has_work {
             tokio::spawn(work::run(self, region));
+        } else if self.config.runs_while_owner {
+            tokio::spawn(owner::run(self, region));
         }
         Ok(())
     }
 
-    /// Closes a region that is open under an epoch below `epoch`: waits for its calls, and calls `close` once.
+    /// Calls `open` or `close`, if the application has hooks.
+    async fn announce(&self, hook: Hook, region: &Region) -> Result<(), RegionError> {
+        match self.config.has_hooks {
+            true => self.call(hook, region, None).await.map_err(RegionError::new)?.acknowledged(region.epoch),
+            false => Ok(()),
+        }
+    }
+
+    /// With `--while-owner`, the application runs once, for one epoch of one region.
+    async fn check_is_spare(&self) -> Result<(), RegionError> {
+        if !lock(&self.regions).is_empty() {
+            return Err(RegionError::new(
+                "a sidecar with --while-owner serves one region. Start more sidecars",
+            ));
+        }
+        if self.child.has_started() {
+            // The sidecar is about to leave the cluster. A failure would count against the region.
+            std::future::pending::<()>().await;
+        }
+        Ok(())
+    }
+
+    fn stop(&self, region: &Region) {
+        region.stop();
+        if !self.config.has(Rule::OtherStreamsStay) {
+            lock(&self.regions).values().for_each(|region| region.stop());
+        }
+    }
+
+    /// Closes all regions concurrently.
+    pub async fn close_all(self: &Arc<Self>) {
+        join_all(self.region_ids().into_iter().map(|id| self.close_below(id, Epoch(u64::MAX)))).await;
+    }
+
+    /// Counts each open stream as one read for each whole second that has passed.
+    fn count_streams(&self) {
+        let mut counted_at = lock(&self.streams_counted_at);
+        let seconds = counted_at.elapsed().as_secs();
+        *counted_at += Duration::from_secs(seconds);
+        let Some(keeper) = self.keeper().filter(|_| seconds > 0) else { return };
+        for region in self.region_ids().into_iter().filter_map(|id| self.region(id)) {
+            for (key, streams) in region.streams() {
+                region.reads.fetch_add(streams * seconds, Ordering::Relaxed);
+                // The check samples the key.
+                (0..streams).for_each(|_| _ = keeper.covers(region.id, key.as_bytes()));
+            }
+        }
+    }
+
+    /// Closes a region that is open under an epoch below `epoch`: ends its streams, waits for its calls, and calls
+    /// `close` once.
     pub async fn close_below(self: &Arc<Self>, id: RegionId, epoch: Epoch) {
         let Some(region) = self.region(id).filter(|region| region.epoch < epoch) else { return };
         region.is_closed.send_replace(true);
+        self.stop(&region);
         let host = Arc::clone(self);
         // A task of its own finishes the call even if the caller stops waiting.
         let closing = tokio::spawn(async move {
             let forget = async || {
-                let _no_calls = region.calls.write().await;
-                let closed = host.call(Hook::Close, &region, None).await.map_err(RegionError::new);
-                if let Err(error) = closed.and_then(|reply| reply.acknowledged(region.epoch)) {
+                region.drained(0).await;
+                if let Err(error) = host.announce(Hook::Close, &region).await {
                     tracing::warn!(region = %id, "{error}");
                 }
                 lock(&host.regions).remove(&id);
@@ -363,13 +418,20 @@ impl RegionServer for Server {
         Ok(())
     }
 
-    async fn set_role(&self, _: RegionId, _: Epoch, _: RegionRole) {}
+    async fn set_role(&self, region: RegionId, epoch: Epoch, role: RegionRole) {
+        if let Some(region) =
+            self.0.region(region).filter(|it| it.epoch == epoch && role != RegionRole::Leader)
+        {
+            self.0.stop(&region);
+        }
+    }
 
     async fn flush(&self, _: RegionId) -> Result<(), RegionError> {
         Ok(())
     }
 
     fn stats(&self) -> Vec<RegionStat> {
+        self.0.count_streams();
         let take = |units: &AtomicU64| i64::try_from(units.swap(0, Ordering::Relaxed)).unwrap_or(i64::MAX);
         let stat = |region: &Arc<Region>| RegionStat {
             region: region.id,

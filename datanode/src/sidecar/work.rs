@@ -9,13 +9,15 @@ use tokio::time::{Instant, timeout};
 
 use super::Rule;
 use super::hooks::{Hook, Worked};
-use super::regions::{Host, Region};
+use super::region::Region;
+use super::regions::Host;
 use crate::RequestKind;
 use crate::shard::Error;
 use crate::shard::metrics::Operation;
 
 /// Delays between checks for a lease. The first lease arrives a few milliseconds after the open.
-const LEASE_POLL: BackOff = BackOff { first: Duration::from_millis(2), most: Duration::from_millis(100) };
+pub(super) const LEASE_POLL: BackOff =
+    BackOff { first: Duration::from_millis(2), most: Duration::from_millis(100) };
 
 /// Delays after failed calls.
 const FAILURE_BACKOFF: BackOff = BackOff { first: Duration::from_millis(100), most: Duration::from_secs(2) };
@@ -47,9 +49,9 @@ pub(super) async fn run(host: Arc<Host>, region: Arc<Region>) {
 }
 
 /// Makes one call. Returns `None` if the region may not be worked on now.
-async fn work(host: &Host, region: &Region) -> Option<Result<Worked, String>> {
+async fn work(host: &Host, region: &Arc<Region>) -> Option<Result<Worked, String>> {
     let _slot = host.work_slots.acquire().await.ok()?;
-    let (keeper, mut call) = (host.keeper()?, Some(region.enter()?));
+    let keeper = host.keeper()?;
     let guard = keeper.write_guard(region.id).ok();
     let mut guard = guard.filter(|guard| guard.epoch() == region.epoch && host.has_time_for_work(guard));
     if guard.is_none()
@@ -57,6 +59,7 @@ async fn work(host: &Host, region: &Region) -> Option<Result<Worked, String>> {
     {
         return None;
     }
+    let mut call = Some(region.enter(guard.as_ref(), 0)?);
     if !host.config.has(Rule::HandOverWaitsForWork) {
         drop((guard.take(), call.take()));
     }

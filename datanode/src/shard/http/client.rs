@@ -8,14 +8,15 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::Uri;
+use axum::http::header::TE;
 use axum::http::uri::{PathAndQuery, Scheme};
+use axum::http::{HeaderValue, Uri};
 use axum::response::Response;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use hyper::rt::{Read, ReadBufCursor, Write};
-use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::{Connect, Connected, Connection, HttpConnector};
+use hyper_util::client::legacy::{Builder, Client};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use metasrv_client::root_cause;
 use tokio::time::timeout;
@@ -27,6 +28,15 @@ use crate::tls::{self, ClientTls};
 
 /// The protocol that nodes offer each other through ALPN.
 pub(super) const PROTOCOL: &[u8] = b"http/1.1";
+
+/// The protocol of sidecars whose applications speak HTTP/2.
+pub(super) const HTTP2_PROTOCOL: &[u8] = b"h2";
+
+/// Number of unread bytes that one HTTP/2 stream may hold.
+pub(crate) const STREAM_WINDOW: u32 = 256 << 10;
+
+/// The same for a connection. It is large, so that streams with stalled readers do not block the others.
+pub(crate) const CONNECTION_WINDOW: u32 = 1 << 30;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -42,14 +52,20 @@ pub(super) struct PeerClient {
     tls: Option<ClientTls>,
     /// Created at the first request to a node with TLS, so that unreadable files fail only that request.
     secure: OnceLock<Client<TlsConnector, Body>>,
+    is_http2: bool,
 }
 
 impl PeerClient {
-    pub fn new(tls: Option<&ClientTls>) -> PeerClient {
+    pub fn new(tls: Option<&ClientTls>, is_http2: bool) -> PeerClient {
         let mut connector = HttpConnector::new_with_resolver(Resolver::default());
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        PeerClient { plain: pooled(connector), tls: tls.cloned(), secure: OnceLock::new() }
+        PeerClient {
+            plain: pooled(connector, is_http2),
+            tls: tls.cloned(),
+            secure: OnceLock::new(),
+            is_http2,
+        }
     }
 
     fn secure(&self, addr: &str) -> Result<&Client<TlsConnector, Body>> {
@@ -58,8 +74,10 @@ impl PeerClient {
         }
         let unusable = |why: &str| Error::Retry(format!("the node at {addr} expects TLS, but {why}"));
         let tls = self.tls.as_ref().ok_or_else(|| unusable("this node has no TLS settings"))?;
-        let tls = tls.offering(PROTOCOL).map_err(|error| unusable(&error.to_string()))?;
-        Ok(self.secure.get_or_init(|| pooled(TlsConnector(tls::client::Connector(tls)))))
+        let tls = tls
+            .offering(if self.is_http2 { HTTP2_PROTOCOL } else { PROTOCOL })
+            .map_err(|error| unusable(&error.to_string()))?;
+        Ok(self.secure.get_or_init(|| pooled(TlsConnector(tls::client::Connector(tls)), self.is_http2)))
     }
 
     /// Sends a request to `addr`. The error is [`Error::Retry`] only if the request was not sent.
@@ -71,6 +89,9 @@ impl PeerClient {
             .path_and_query(path.unwrap_or(PathAndQuery::from_static("/")))
             .build()
             .map_err(|error| Error::Retry(format!("{addr} is not a valid HTTP address: {error}")))?;
+        if self.is_http2 {
+            accept_trailers(&mut request);
+        }
         let sent = if has_tls { self.secure(addr)?.request(request) } else { self.plain.request(request) };
         let response = sent.await.map_err(|error| {
             let why = format!("the request to {addr} failed: {}", root_cause(&error));
@@ -80,9 +101,24 @@ impl PeerClient {
     }
 }
 
-fn pooled<C: Connect + Clone>(connector: C) -> Client<C, Body> {
-    Client::builder(TokioExecutor::new())
+/// Announces that the response may have trailers, which a gRPC server demands.
+pub(crate) fn accept_trailers(request: &mut Request) {
+    request.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
+}
+
+/// Returns the settings that all HTTP clients of a node share.
+pub(crate) fn builder(is_http2: bool) -> Builder {
+    let mut builder = Client::builder(TokioExecutor::new());
+    builder
         .pool_timer(TokioTimer::new())
+        .http2_only(is_http2)
+        .http2_initial_stream_window_size(STREAM_WINDOW)
+        .http2_initial_connection_window_size(CONNECTION_WINDOW);
+    builder
+}
+
+fn pooled<C: Connect + Clone>(connector: C, is_http2: bool) -> Client<C, Body> {
+    builder(is_http2)
         .pool_idle_timeout(IDLE_TIMEOUT)
         .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS_PER_NODE)
         .build(connector)

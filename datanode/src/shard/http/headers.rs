@@ -31,7 +31,7 @@ impl Gateway {
 }
 
 /// Returns the members of a comma-separated list, which may span several lines.
-fn members(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+pub(crate) fn members(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
     let lines = headers.get_all(name).into_iter().filter_map(|line| line.to_str().ok());
     lines.flat_map(|line| line.split(',')).map(str::trim)
 }
@@ -45,7 +45,7 @@ pub(crate) fn is_forwarded(headers: &HeaderMap) -> bool {
     members(headers, VIA).any(|hop| hop.split_once(" metasrv-").is_some_and(|(_, id)| id == node_id))
 }
 
-pub(super) fn wants_upgrade(headers: &HeaderMap) -> bool {
+pub(crate) fn wants_upgrade(headers: &HeaderMap) -> bool {
     headers.contains_key(UPGRADE) && members(headers, CONNECTION).any(|it| it.eq_ignore_ascii_case("upgrade"))
 }
 
@@ -93,8 +93,8 @@ pub(crate) fn prepare_response(response: &mut Response, gateway: &Gateway, is_up
     pass_on(response.headers_mut(), version, gateway, is_upgrade);
 }
 
-/// Removes the headers of the previous connection, and adds this node to `Via`.
-fn pass_on(headers: &mut HeaderMap, received_as: Version, gateway: &Gateway, is_upgrade: bool) {
+/// Removes the headers of the previous connection, except those that ask for an upgrade if `is_upgrade`.
+pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap, is_upgrade: bool) {
     // Many messages have none of these, and one scan costs less than a lookup for each.
     if headers.keys().any(|name| HOP_BY_HOP.contains(&name.as_str())) {
         let protocols: Vec<HeaderValue> = headers.get_all(UPGRADE).iter().cloned().collect();
@@ -110,6 +110,11 @@ fn pass_on(headers: &mut HeaderMap, received_as: Version, gateway: &Gateway, is_
     if is_upgrade {
         headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
     }
+}
+
+/// Removes the headers of the previous connection, and adds this node to `Via`.
+fn pass_on(headers: &mut HeaderMap, received_as: Version, gateway: &Gateway, is_upgrade: bool) {
+    remove_hop_by_hop(headers, is_upgrade);
     let [http_10, http_11, http_2] = &gateway.via;
     let via = match received_as {
         Version::HTTP_10 => http_10,

@@ -20,13 +20,13 @@ use tonic::transport::server::Connected as _;
 
 use super::client::PROTOCOL;
 use crate::shard::{Error, Result};
-use crate::tls::incoming::{Incoming, ListenerOptions, Peer, Unserved, incoming};
+use crate::tls::incoming::{Incoming, ListenerOptions, Peer, Unserved, UnservedCallback, incoming};
 use crate::tls::{Clients, ServerTls, TlsFiles};
 
 /// A port for [`serve`]. `Process` creates one from the standard settings.
 pub struct Listener {
-    tcp: TcpListener,
-    tls: Option<ServerTls>,
+    pub(crate) tcp: TcpListener,
+    pub(crate) tls: Option<ServerTls>,
 }
 
 impl std::fmt::Debug for Listener {
@@ -50,6 +50,14 @@ impl Listener {
         Ok(Listener { tcp, tls: Some(ServerTls::new(files, clients, PROTOCOL).map_err(Error::failed)?) })
     }
 
+    /// Like [`Listener::with_tls`], for a sidecar that also offers HTTP/2.
+    #[cfg(feature = "sidecar")]
+    #[doc(hidden)]
+    pub fn with_tls_and_http2(tcp: TcpListener, files: TlsFiles, clients: Clients) -> Result<Listener> {
+        let tls = ServerTls::with_protocols(files, clients, vec![super::client::HTTP2_PROTOCOL, PROTOCOL]);
+        Ok(Listener { tcp, tls: Some(tls.map_err(Error::failed)?) })
+    }
+
     /// Returns whether the port expects TLS.
     pub fn has_tls(&self) -> bool {
         self.tls.is_some()
@@ -69,21 +77,34 @@ pub async fn serve(listener: Listener, app: axum::Router) -> io::Result<()> {
         // Setting the option fails only on a connection that is already closed.
         return axum::serve(tcp.tap_io(|stream| _ = stream.set_nodelay(true)), service).await;
     }
-    let (addr, refusals) = (tcp.local_addr()?, AtomicU64::new(0));
-    let told = Arc::new(move |why: Unserved, peer: &str, error: &str| {
-        // The leader's probes end in the handshake, and spare connections stay silent.
-        if !matches!(why, Unserved::Silent | Unserved::Handshake("handshake")) {
-            let count = refusals.fetch_add(1, Ordering::Relaxed) + 1;
-            if count.is_power_of_two() {
-                tracing::warn!(peer, error, count, "refused a connection to the node's TLS port");
-            }
-        }
-    });
-    let (connections, accept) = incoming(tcp, ListenerOptions { tls, highest: RawFd::MAX, told });
+    let addr = tcp.local_addr()?;
+    let (connections, accept) =
+        incoming(tcp, ListenerOptions { tls, highest: RawFd::MAX, told: log_refusals() });
     let mut task = JoinSet::new();
     task.spawn(accept);
     let service = app.layer(from_fn(authorize)).into_make_service_with_connect_info::<Caller>();
     axum::serve(TlsListener { connections, addr }, service).await
+}
+
+/// Returns a callback that logs refused connections, at a falling rate.
+pub(crate) fn log_refusals() -> UnservedCallback {
+    let refusals = AtomicU64::new(0);
+    Arc::new(move |why: Unserved, peer: &str, error: &str| {
+        // The leader's probes end in the handshake, and spare connections stay silent.
+        if !matches!(why, Unserved::Silent | Unserved::Handshake("handshake")) {
+            let count = refusals.fetch_add(1, Ordering::Relaxed) + 1;
+            if count.is_power_of_two() {
+                tracing::warn!(peer, error, count, "refused a connection to the node's port");
+            }
+        }
+    })
+}
+
+/// Returns the response to a viewer, who may only scrape the metrics.
+pub(crate) fn refuse_viewer(peer: &Peer, request: &Request) -> Option<Response> {
+    let is_scrape = request.method() == Method::GET && request.uri().path() == "/metrics";
+    let refusal = peer.require_data_access().err().filter(|_| !is_scrape)?;
+    Some((StatusCode::FORBIDDEN, format!("{}\n", refusal.message())).into_response())
 }
 
 /// The client of a TLS connection.
@@ -101,9 +122,8 @@ impl Connected<IncomingStream<'_, TlsListener>> for Caller {
 
 /// Refuses a viewer, and gives the handlers the client's address.
 async fn authorize(ConnectInfo(caller): ConnectInfo<Caller>, mut request: Request, next: Next) -> Response {
-    let is_scrape = request.method() == Method::GET && request.uri().path() == "/metrics";
-    if !is_scrape && let Err(refusal) = caller.peer.require_data_access() {
-        return (StatusCode::FORBIDDEN, format!("{}\n", refusal.message())).into_response();
+    if let Some(refusal) = refuse_viewer(&caller.peer, &request) {
+        return refusal;
     }
     request.extensions_mut().insert(ConnectInfo(caller.addr));
     next.run(request).await

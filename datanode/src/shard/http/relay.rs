@@ -10,12 +10,11 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use hyper::upgrade::OnUpgrade;
 use tonic::Status;
 
 use super::client::PeerClient;
 use super::headers::{self, Gateway};
-use super::stream;
+use super::stream::{self, Ending, Upgrade};
 use crate::Route;
 use crate::shard::Error;
 use crate::shard::error::{OUTCOME, RETRY, UNKNOWN, has_outcome, status_with_outcome};
@@ -28,15 +27,31 @@ const MAX_MESSAGE_BYTES: usize = 64 << 10;
 pub(crate) struct Relay {
     pub forwarder: Arc<Forwarder>,
     client: PeerClient,
+    /// The client for all requests but upgrades, if the nodes talk HTTP/2.
+    http2: Option<PeerClient>,
+    /// The declared length above which a response ends when its key's owner changes.
+    pub ends_above: u64,
     pub node_id: u64,
     pub gateway: Gateway,
 }
 
 impl Relay {
     pub fn new(forwarder: Arc<Forwarder>) -> Relay {
-        let client = PeerClient::new(forwarder.client.config().tls.as_ref());
+        let client = PeerClient::new(forwarder.client.config().tls.as_ref(), false);
         let node_id = forwarder.client.member_id();
-        Relay { forwarder, client, node_id, gateway: Gateway::new(node_id) }
+        Relay {
+            forwarder,
+            client,
+            http2: None,
+            ends_above: u64::MAX,
+            node_id,
+            gateway: Gateway::new(node_id),
+        }
+    }
+
+    #[cfg(feature = "sidecar")]
+    pub fn use_http2(&mut self) {
+        self.http2 = Some(PeerClient::new(self.forwarder.client.config().tls.as_ref(), true));
     }
 
     /// Makes a response end its connection while the node is stopping.
@@ -53,17 +68,20 @@ impl Relay {
         if !headers::count_hop(&mut request) {
             return Ok(StatusCode::NO_CONTENT.into_response());
         }
-        let upgrade = take_upgrade(&mut request);
+        let upgrade = Upgrade::take(&mut request);
         headers::prepare_request(&mut request, &self.gateway, upgrade.is_some());
         request.headers_mut().insert(headers::FORWARDED_BY, self.gateway.id.clone());
         let has_tls = self.forwarder.routes.has_tls(route);
-        let mut response = self.client.send(&route.node_addr, has_tls, request).await?;
+        let client = self.http2.as_ref().filter(|_| upgrade.is_none()).unwrap_or(&self.client);
+        let mut response = client.send(&route.node_addr, has_tls, request).await?;
         let upgrade = upgrade.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS);
         headers::prepare_response(&mut response, &self.gateway, upgrade.is_some());
         // The owner ends the stream too, unless it is paused or has an older version.
-        let ended = || self.owner_changed(key, route.node_id);
+        let ended = || Ending::at(self.owner_changed(key, route.node_id));
         let Some(client) = upgrade else {
-            return Ok(stream::end_with(check_outcome(response).await?, ended));
+            let response = check_outcome(response).await?;
+            let is_whole = stream::declared_length(&response).is_some_and(|length| length <= self.ends_above);
+            return Ok(if is_whole { response } else { stream::end_with(response, ended()) });
         };
         let owner = hyper::upgrade::on(&mut response).await;
         let owner = owner.map_err(|error| Error::Unknown(format!("the upgrade failed: {error}")))?;
@@ -75,11 +93,6 @@ impl Relay {
         let (forwarder, key) = (Arc::clone(&self.forwarder), key.to_vec());
         async move { forwarder.owner_changed(&key, owner).await }.boxed()
     }
-}
-
-/// Takes the client's connection out of a request that asks for another protocol, such as WebSocket.
-pub(super) fn take_upgrade(request: &mut Request) -> Option<OnUpgrade> {
-    headers::wants_upgrade(request.headers()).then(|| request.extensions_mut().remove()).flatten()
 }
 
 /// Turns a response that is marked as [`RETRY`] or [`UNKNOWN`] into an error. Every other response is final.

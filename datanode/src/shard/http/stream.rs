@@ -1,37 +1,125 @@
 //! Ends streamed responses and upgraded connections from outside their handler.
 
+use std::any::Any;
+use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker, ready};
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, UPGRADE};
-use axum::http::{Request, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, Request, StatusCode};
 use axum::response::Response;
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use hyper::body::Frame;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream, ReadBuf};
+use tokio::sync::oneshot;
+use tonic::Code;
+
+use super::headers::wants_upgrade;
+use crate::mutex::lock;
 
 /// Capacity of the pipe to the handler of an upgraded connection, in each direction.
 const PIPE_BYTES: usize = 64 << 10;
 
-/// Makes a response of unknown length end when the future from `ended` resolves.
-pub(super) fn end_with(response: Response, ended: impl FnOnce() -> BoxFuture<'static, ()>) -> Response {
-    if response.body().size_hint().exact().is_some() || response.headers().contains_key(CONTENT_LENGTH) {
-        return response;
+/// The error with which a stream ends.
+pub(crate) const ENDED: &str = "the stream has ended, because its key may have another owner";
+
+/// The receiver of a chunk.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Direction {
+    ToServer,
+    ToClient,
+}
+
+/// Returns whether a chunk may pass now.
+pub(crate) type Gate = Arc<dyn Fn(Direction) -> bool + Send + Sync>;
+
+/// The conditions under which a stream ends early.
+pub(crate) struct Ending {
+    /// Resolves when the stream must end. It is dropped once the server's side is closed.
+    pub ended: BoxFuture<'static, ()>,
+    /// After a pause of the process, a socket can wake before `ended`. A closed gate ends the stream too.
+    pub gate: Option<Gate>,
+}
+
+impl Ending {
+    pub fn at(ended: impl Future<Output = ()> + Send + 'static) -> Ending {
+        Ending { ended: ended.boxed(), gate: None }
     }
-    let content_type = response.headers().get(CONTENT_TYPE);
-    let is_events = content_type.is_some_and(|it| it.as_bytes().starts_with(b"text/event-stream"));
-    response.map(|body| Body::new(EndingBody { body, ended: Some(ended()), is_events }))
+}
+
+fn passes(gate: Option<&Gate>, direction: Direction) -> bool {
+    gate.is_none_or(|gate| gate(direction))
+}
+
+fn has_type(headers: &HeaderMap, prefix: &str) -> bool {
+    let start = headers.get(CONTENT_TYPE).and_then(|value| value.as_bytes().get(..prefix.len()));
+    start.is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
+}
+
+pub(crate) fn is_events(headers: &HeaderMap) -> bool {
+    has_type(headers, "text/event-stream")
+}
+
+pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
+    has_type(headers, "application/grpc") && !has_type(headers, "application/grpc-web")
+}
+
+/// Returns the fields that end a gRPC call with this status.
+pub(crate) fn grpc_status(code: Code, message: &str) -> HeaderMap {
+    let mut fields = HeaderMap::new();
+    if tonic::Status::new(code, message).add_header(&mut fields).is_err() {
+        fields.insert("grpc-status", HeaderValue::from(code as i32));
+    }
+    fields
+}
+
+/// Returns the length of a response's body, if it is known in advance.
+pub(crate) fn declared_length(response: &Response) -> Option<u64> {
+    let declared = || response.headers().get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
+    response.body().size_hint().exact().or_else(declared)
+}
+
+/// Makes a response end early. That drops its body, also if the client has stopped reading.
+pub(crate) fn end_with(response: Response, Ending { mut ended, gate }: Ending) -> Response {
+    // Server-sent events may end anywhere. No other body must seem complete.
+    let last = match response.headers() {
+        headers if is_events(headers) => None,
+        headers if is_grpc(headers) => Some(Ok(Frame::trailers(grpc_status(Code::Unknown, ENDED)))),
+        _ => Some(Err(axum::Error::new(ENDED))),
+    };
+    response.map(|body| {
+        let source = Arc::new(Mutex::new(Source { body: Some(body), reader: None }));
+        let (shared, (is_read, dropped)) = (Arc::clone(&source), oneshot::channel::<()>());
+        tokio::spawn(async move {
+            tokio::select! {
+                () = &mut ended => {}
+                _ = dropped => {}
+            }
+            let Source { reader, .. } = std::mem::take(&mut *lock(&shared));
+            reader.into_iter().for_each(Waker::wake);
+        });
+        Body::new(EndingBody { source, gate, last, _is_read: is_read })
+    })
+}
+
+#[derive(Default)]
+struct Source {
+    /// `None` once the stream was ended.
+    body: Option<Body>,
+    reader: Option<Waker>,
 }
 
 struct EndingBody {
-    body: Body,
-    /// `None` once it has resolved.
-    ended: Option<BoxFuture<'static, ()>>,
-    /// Server-sent events may end anywhere. Any other body ends with an error, so that it does not seem complete.
-    is_events: bool,
+    source: Arc<Mutex<Source>>,
+    gate: Option<Gate>,
+    /// The last item of a stream that is ended early.
+    last: Option<Result<Frame<Bytes>, axum::Error>>,
+    _is_read: oneshot::Sender<()>,
 }
 
 impl HttpBody for EndingBody {
@@ -39,33 +127,94 @@ impl HttpBody for EndingBody {
     type Error = axum::Error;
 
     fn poll_frame(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        self.ended.take_if(|ended| ended.as_mut().poll(cx).is_ready());
-        match (&self.ended, self.is_events) {
-            (Some(_), _) => Pin::new(&mut self.body).poll_frame(cx),
-            (None, true) => Poll::Ready(None),
-            (None, false) => Poll::Ready(Some(Err(axum::Error::new("the key has another owner")))),
+        let EndingBody { source, gate, last, .. } = self.get_mut();
+        let mut source = lock(source);
+        source.reader = Some(cx.waker().clone());
+        if let Some(body) = &mut source.body {
+            match ready!(Pin::new(body).poll_frame(cx)) {
+                Some(Ok(_)) if !passes(gate.as_ref(), Direction::ToClient) => source.body = None,
+                frame => return Poll::Ready(frame),
+            }
         }
+        Poll::Ready(last.take())
     }
 }
 
-/// Copies between the client's upgraded connection and `server`, until both have closed or `ended` resolves.
-pub(super) async fn relay(
+/// A request extension whose value lives as long as the request's upgraded connection.
+#[derive(Clone)]
+#[allow(dead_code)] // Only the sidecar creates one, and nothing reads it.
+pub(crate) struct Kept(pub Arc<dyn Any + Send + Sync>);
+
+/// The connection of a client that asks for another protocol, such as WebSocket.
+pub(crate) struct Upgrade {
     client: OnUpgrade,
-    mut server: impl AsyncRead + AsyncWrite + Unpin,
-    ended: BoxFuture<'static, ()>,
-) {
-    let copy = async {
+    _kept: Option<Kept>,
+}
+
+impl Upgrade {
+    /// Takes the client's connection out of a request, if that asks for an upgrade.
+    pub fn take(request: &mut Request<Body>) -> Option<Upgrade> {
+        let client = wants_upgrade(request.headers()).then(|| request.extensions_mut().remove())??;
+        Some(Upgrade { client, _kept: request.extensions_mut().remove() })
+    }
+}
+
+/// Copies between the client's upgraded connection and `server`, until both have closed or the stream is ended.
+pub(crate) async fn relay(upgrade: Upgrade, server: impl AsyncRead + AsyncWrite + Unpin, ending: Ending) {
+    let Ending { mut ended, gate } = ending;
+    let copy = async move {
+        let (Upgrade { client, _kept }, mut server) = (upgrade, Gated { server, gate });
         if let Ok(client) = client.await {
             // Either peer sees the failure as the end of its connection.
             let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut server).await;
         }
     };
     tokio::select! {
+        biased;
+        () = &mut ended => {}
         () = copy => {}
-        () = ended => {}
+    }
+}
+
+/// A connection to a server that fails once its gate is closed.
+struct Gated<Server> {
+    server: Server,
+    gate: Option<Gate>,
+}
+
+impl<Server> Gated<Server> {
+    fn check(&self, direction: Direction) -> io::Result<()> {
+        if passes(self.gate.as_ref(), direction) { Ok(()) } else { Err(io::Error::other(ENDED)) }
+    }
+}
+
+impl<Server: AsyncRead + Unpin> AsyncRead for Gated<Server> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut self.server).poll_read(cx, buffer))?;
+        Poll::Ready(self.check(Direction::ToClient).inspect_err(|_| buffer.set_filled(before)))
+    }
+}
+
+impl<Server: AsyncWrite + Unpin> AsyncWrite for Gated<Server> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.check(Direction::ToServer)?;
+        Pin::new(&mut self.server).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.server).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.server).poll_shutdown(cx)
     }
 }
 

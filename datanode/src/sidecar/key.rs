@@ -1,0 +1,168 @@
+//! Finds a request's key outside its path: in a header, a query parameter, a cookie or the host.
+
+use std::borrow::Cow;
+
+use axum::http::header::{AUTHORIZATION, COOKIE, HOST, PROXY_AUTHORIZATION};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
+use ring::digest::{SHA256, digest};
+
+use super::hooks::hex;
+
+/// Headers that a sidecar changes or removes, so that the key's owner would find another key.
+const UNSTABLE: [&str; 13] = [
+    "connection",
+    "content-length",
+    "expect",
+    "forwarded",
+    "keep-alive",
+    "max-forwards",
+    "proxy-connection",
+    "te",
+    "transfer-encoding",
+    "upgrade",
+    "via",
+    "x-forwarded-for",
+    "cookie",
+];
+
+/// The part of a request that has its key, as given to `--key`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct KeySource(Source);
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Source {
+    Header(HeaderName),
+    Query(String),
+    Cookie(String),
+    Host,
+}
+
+impl KeySource {
+    /// Parses `header:NAME`, `query:NAME`, `cookie:NAME` or `host`.
+    ///
+    /// # Errors
+    /// The rule that the text violates.
+    pub fn parse(text: &str) -> Result<KeySource, String> {
+        // The names of headers and cookies have the same grammar.
+        let token =
+            |name: &str| name.parse::<HeaderName>().map_err(|_| format!("{name:?} is not a valid name"));
+        Ok(KeySource(match text.split_once(':') {
+            None if text == "host" => Source::Host,
+            Some(("header", name)) => match token(name)? {
+                name if name == HOST => Source::Host,
+                name if UNSTABLE.contains(&name.as_str()) || is_reserved(&name) => {
+                    return Err(format!("the header {name} cannot be a key, because sidecars change it"));
+                }
+                name => Source::Header(name),
+            },
+            Some(("query", name)) if !name.is_empty() => Source::Query(name.to_owned()),
+            Some(("cookie", name)) => token(name).map(|_| Source::Cookie(name.to_owned()))?,
+            _ => return Err("must be header:NAME, query:NAME, cookie:NAME or host".to_owned()),
+        }))
+    }
+
+    fn find(&self, uri: &Uri, headers: &HeaderMap) -> Result<Option<String>, String> {
+        let lines = |name: &HeaderName| headers.get_all(name).into_iter().map(HeaderValue::as_bytes);
+        let (key, is_secret) = match &self.0 {
+            Source::Header(name) => {
+                let values = lines(name).map(String::from_utf8_lossy);
+                (only(values, name.as_str())?, [AUTHORIZATION, PROXY_AUTHORIZATION].contains(name))
+            }
+            Source::Query(name) => {
+                let pairs = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
+                (only(pairs.filter(|(it, _)| it == name).map(|(_, value)| value), name)?, false)
+            }
+            Source::Cookie(name) => {
+                let pairs = lines(&COOKIE).flat_map(|line| line.split(|byte| *byte == b';'));
+                let values = pairs.filter_map(|pair| cookie_value(pair, name));
+                (only(values.map(String::from_utf8_lossy), name)?, true)
+            }
+            Source::Host => (only(lines(&HOST).map(host_name), "host")?, false),
+        };
+        // Hot keys are shown in the console, and stored in etcd.
+        Ok(key.map(|key| if is_secret { hex(digest(&SHA256, key.as_bytes()).as_ref()) } else { key }))
+    }
+}
+
+/// Returns whether only a sidecar may set a header. Some servers treat an underscore as a hyphen.
+pub(super) fn is_reserved(name: &HeaderName) -> bool {
+    name.as_str().strip_prefix("metasrv").is_some_and(|rest| rest.starts_with(['-', '_']))
+}
+
+/// Returns the key in the first source that has one. Fails if that source has two different values.
+pub(super) fn find(sources: &[KeySource], uri: &Uri, headers: &HeaderMap) -> Result<Option<String>, String> {
+    sources.iter().find_map(|source| source.find(uri, headers).transpose()).transpose()
+}
+
+/// Returns the value on which all `values` agree, unless it is empty.
+fn only<'a>(mut values: impl Iterator<Item = Cow<'a, str>>, name: &str) -> Result<Option<String>, String> {
+    let Some(first) = values.next() else { return Ok(None) };
+    if values.any(|value| value != first) {
+        return Err(format!("the request has two different values for its key {name}"));
+    }
+    Ok(Some(first.into_owned()).filter(|key| !key.is_empty()))
+}
+
+fn cookie_value<'a>(pair: &'a [u8], name: &str) -> Option<&'a [u8]> {
+    let rest = pair.trim_ascii().strip_prefix(name.as_bytes())?;
+    let value = rest.trim_ascii().strip_prefix(b"=")?.trim_ascii();
+    Some(value.strip_prefix(b"\"").and_then(|inner| inner.strip_suffix(b"\"")).unwrap_or(value))
+}
+
+/// Returns a host in lower case, without its port and without a final dot.
+fn host_name(host: &[u8]) -> Cow<'_, str> {
+    let host = String::from_utf8_lossy(host).to_ascii_lowercase();
+    let name = host.rsplit_once(':').filter(|(_, port)| !port.contains(']')).map_or(&*host, |(name, _)| name);
+    name.trim_end_matches('.').to_owned().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(sources: &str, uri: &str, headers: &[(&'static str, &str)]) -> Result<Option<String>, String> {
+        let sources: Vec<_> = sources.split(' ').map(|text| KeySource::parse(text).unwrap()).collect();
+        let headers =
+            headers.iter().map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()));
+        find(&sources, &uri.parse().unwrap(), &headers.collect())
+    }
+
+    #[test]
+    fn the_first_source_with_a_value_gives_the_key() {
+        let sources = "header:X-Room query:room host";
+        for (uri, headers, expected) in [
+            ("/?room=b", &[("x-room", "a b"), ("x-room", "a b")][..], Some("a b")),
+            ("/?x=1&r%6Fom=a+b%2541", &[("x-room", "")], Some("a b%41")),
+            ("/?room=", &[("host", "Shop.Example.:8080")], Some("shop.example")),
+            ("/", &[("host", "[::1]")], Some("[::1]")),
+            ("/", &[("host", "[::1]:80")], Some("[::1]")),
+            ("/?rooms=a", &[], None),
+        ] {
+            assert_eq!(key(sources, uri, headers).unwrap().as_deref(), expected, "{uri} {headers:?}");
+        }
+    }
+
+    #[test]
+    fn two_values_are_refused() {
+        assert!(key("query:room", "/?room=a&room=b", &[]).is_err());
+        assert!(key("query:room", "/?room=&room=b", &[]).is_err());
+        assert!(key("header:room", "/", &[("room", "a"), ("room", "b")]).is_err());
+        assert!(key("cookie:id", "/", &[("cookie", "id=a"), ("cookie", "x=1; id=b")]).is_err());
+    }
+
+    #[test]
+    fn a_secret_is_replaced_by_its_digest() {
+        let digest = Ok(Some("ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad".to_owned()));
+        assert_eq!(key("header:Authorization", "/", &[("authorization", "abc")]), digest);
+        assert_eq!(key("cookie:id", "/", &[("cookie", "ids=1; ID=2;id=\"abc\"; x=id=3")]), digest);
+    }
+
+    #[test]
+    fn a_wrong_source_is_refused() {
+        for text in
+            ["", "room", "header:", "header:a b", "header:Via", "header:metasrv-epoch", "query:", "cookie:a;"]
+        {
+            assert!(KeySource::parse(text).is_err(), "{text}");
+        }
+    }
+}

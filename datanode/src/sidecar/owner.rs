@@ -1,0 +1,94 @@
+//! `--while-owner`: runs the application exactly while the sidecar owns a region. Its life counts as one work call.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::process::Signal;
+use tokio::time::timeout;
+
+use super::Rule;
+use super::region::Region;
+use super::regions::Host;
+use super::work::LEASE_POLL;
+use crate::RegionLeaseHandle;
+
+/// Time for which requests in progress may finish before the application gets SIGTERM.
+const REQUEST_GRACE: Duration = Duration::from_secs(1);
+
+/// The end of an application that ran while its sidecar owned a region.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum End {
+    /// It got SIGTERM, because the region is being handed over.
+    HandedOver,
+    /// It exited by itself, or was killed.
+    Died,
+}
+
+/// Starts the application at the region's first lease, and holds a guard until all its processes are gone.
+pub(super) async fn run(host: Arc<Host>, region: Arc<Region>) {
+    let (mut is_closed, mut polls) = (region.is_closed.subscribe(), LEASE_POLL.start());
+    let (lease, mut guard, call) = loop {
+        let begin = || {
+            let lease = host.keeper()?.region(region.id)?;
+            let guard = lease
+                .write_guard()
+                .ok()
+                .filter(|it| it.epoch() == region.epoch && host.has_time_for_work(it))?;
+            let call = region.enter(Some(&guard), 0)?;
+            Some((lease, guard, call))
+        };
+        if let Some(begun) = begin() {
+            break begun;
+        }
+        if timeout(polls.next_wait(), is_closed.wait_for(|is_closed| *is_closed)).await.is_ok() {
+            return;
+        }
+    };
+    let variables =
+        [("METASRV_REGION", region.id.0.to_string()), ("METASRV_EPOCH", region.epoch.0.to_string())];
+    let mut end = End::Died;
+    if let Err(why) = host.start_app(&variables) {
+        tracing::error!("{why}");
+    } else if !host.config.has(Rule::ChildHoldsGuard) {
+        drop((guard, call));
+        host.child.exited().await;
+        host.end.send_replace(Some(end));
+        return;
+    } else {
+        let life = pin!(live(&host, &region, &lease));
+        match host.supervise(life, Some(&mut guard), host.kill_margin(), Duration::MAX).await {
+            Ok(how) => end = how,
+            Err(_) => host.child.kill(format!("the lease of region {} was about to expire", region.id)),
+        }
+    }
+    if host.child.kill_all().await.is_none() {
+        // The region must wait for its lease.
+        std::mem::forget((guard, call));
+    }
+    host.end.send_replace(Some(end));
+}
+
+async fn live(host: &Host, region: &Region, lease: &RegionLeaseHandle) -> End {
+    let responds = async {
+        if host.config.routes_requests()
+            && let Err(why) = host.first_response().await
+        {
+            host.child.kill(format!("it {why}"));
+        }
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        _ = host.child.exited() => return End::Died,
+        () = region.stopped(lease) => {}
+        () = responds => {}
+    }
+    let _ = timeout(REQUEST_GRACE, region.drained(1)).await;
+    tracing::info!(region = %region.id, "stopping the application, because its region is leaving");
+    host.child.signal(Signal::TERM);
+    if timeout(host.config.shutdown_timeout, host.child.all_exited()).await.is_err() {
+        tracing::warn!("killing the application, which has not exited after SIGTERM (--shutdown-timeout)");
+    }
+    End::HandedOver
+}
