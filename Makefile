@@ -40,7 +40,7 @@ include tools/proof.mk tools/upgrade.mk
 	other-tests sampled-interruptions simulations doc-tests deep-tools tools-tests \
 	test-manual test-install test-machines test-current-etcd test-export test-small-datanode test-compose test-kubernetes test-package \
 	lint lint-format lint-clippy lint-python lint-page lint-examples lint-workflows fmt fmt-page \
-	etcd current-etcd postgres chromium nginx curl lint-tools page-tools zookeeper deploy-tools helm s3 python-example languages promtool mdbook
+	etcd current-etcd postgres chromium nginx curl lint-tools page-tools zookeeper deploy-tools helm s3 python-example applications languages promtool mdbook
 
 help:
 	@echo 'Run and build'
@@ -122,7 +122,7 @@ quick-tests: etcd
 
 # Downloads leave the processors idle, so they run beside the build.
 build-all: etcd
-	@$(STAGE) 'install tools' $(MAKE) current-etcd postgres python-example languages deploy-tools promtool chromium nginx curl s3 \
+	@$(STAGE) 'install tools' $(MAKE) current-etcd postgres python-example applications languages deploy-tools promtool chromium nginx curl s3 \
 			lint-tools page-tools mdbook & \
 		$(STAGE) build $(CARGO) build $(EVERYTHING); built=$$?; wait $$! && exit $$built
 
@@ -374,6 +374,10 @@ mdbook:
 # Go and Node, for examples/sidecar.
 languages:
 	@sh tools/install-conda.sh $(TARGET)/languages go-nocgo=1.26.3 nodejs=22 || [ -z "$$CI" ]
+
+# Other people's servers, which run behind the sidecar.
+applications:
+	@sh tools/install-python.sh $(TARGET)/applications tests/applications/requirements.txt
 
 # gRPC for examples/python.
 python-example:

@@ -37,6 +37,8 @@ spec:
             - {name: DATANODE_SHUTDOWN_TIMEOUT, value: 25s}
             - name: DATANODE_HOST
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+          # With --route or --key behind a Service: keep the ports open until the Service has dropped this pod.
+          lifecycle: {preStop: {sleep: {seconds: 3}}}
           readinessProbe: {httpGet: {path: /ready, port: 7002}, periodSeconds: 2}
           resources: {requests: {cpu: 10m, memory: 64Mi}, limits: {memory: 256Mi}}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}

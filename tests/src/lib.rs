@@ -41,4 +41,5 @@ pub mod space;
 pub mod upgrade;
 pub mod users;
 pub mod wait;
+pub mod websocket;
 pub mod workload;

@@ -1,5 +1,7 @@
 //! Sidecars that run the application `sidecar/app.py`, and the calls that it has logged.
 
+pub mod secured;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -87,7 +89,7 @@ pub struct Sidecar {
     pub addr: String,
     /// The sidecar's node id, or 0 until it has joined the cluster.
     pub id: u64,
-    /// Id of the application's process. 0 until the sidecar has joined.
+    /// Id of the application's process. 0 until the sidecar has joined, and with `--while-owner`.
     pub app: u64,
 }
 
@@ -98,7 +100,7 @@ impl Sidecar {
         let field = |name: &str| {
             log.split_once(name).and_then(|(_, rest)| rest.split_whitespace().next()?.parse().ok())
         };
-        (self.id, self.app) = (field(" node_id=").expect("a node id"), field(" pid=").expect("a process id"));
+        (self.id, self.app) = (field(" node_id=").expect("a node id"), field(" pid=").unwrap_or(0));
         self
     }
 
@@ -117,6 +119,8 @@ pub struct Apps {
     started: usize,
     /// The version of the next sidecar that is started.
     pub programs: Programs,
+    /// The limit of its file descriptors.
+    pub descriptors: Option<u32>,
 }
 
 impl Apps {
@@ -127,6 +131,7 @@ impl Apps {
             flags: flags.to_owned(),
             started: 0,
             programs: Programs::default(),
+            descriptors: None,
         };
         std::fs::create_dir_all(&apps.directory).expect("a directory");
         apps.write("app.py", include_str!("sidecar/app.py"));
@@ -153,10 +158,13 @@ impl Apps {
         self.started += 1;
         let addr = format!("127.0.0.1:{}", free_port());
         let line = format!("sidecar --addr {addr} {} {flags} --", self.flags);
-        let arguments = line.split_whitespace().chain(command.iter().copied());
+        let (limit, program) =
+            (self.descriptors.map(|it| format!("--nofile={it}")), self.programs.path("datanode"));
+        let launcher = limit.iter().flat_map(|limit| [limit, program.to_str().expect("a path in UTF-8")]);
+        let arguments = launcher.chain(line.split_whitespace()).chain(command.iter().copied());
         let process = Process::start(
             &format!("sidecar-{}", self.started),
-            &self.programs.path("datanode"),
+            if limit.is_some() { Path::new("prlimit") } else { &program },
             arguments,
             &self.directory,
         );

@@ -1,9 +1,11 @@
 //! `datanode sidecar` with real applications: its guarantees, its place in a cluster, and its treatment of mistakes.
 
+mod applications;
 mod cluster;
 mod guarantees;
 mod healing;
 mod mistakes;
+mod streams;
 
 use std::time::Duration;
 

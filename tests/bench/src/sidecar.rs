@@ -2,6 +2,8 @@
 //!
 //! Both proxies pass the same requests to the same kind of backend, an nginx that returns a fixed body.
 
+mod streams;
+
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -31,9 +33,10 @@ const CALM: Duration = Duration::from_secs(4);
 /// The body of each response.
 const BODY: &str = "hello!";
 
-/// Runs both measurements.
+/// Runs all measurements.
 pub async fn run(size: Size, figures: &mut Figures) {
     hop(size, figures).await;
+    streams::run(size, figures).await;
     app_kill(size, figures).await;
 }
 

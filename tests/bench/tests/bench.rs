@@ -163,5 +163,9 @@ async fn the_shard_layer_is_measured() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_sidecar_is_measured() {
-    figures_of("sidecar", ["sidecar_hop_cpu_vs_nginx", "sidecar_app_kill_vs_lease"]).await;
+    figures_of(
+        "sidecar",
+        ["sidecar_hop_cpu_vs_nginx", "sidecar_message_cpu_vs_nginx", "sidecar_app_kill_vs_lease"],
+    )
+    .await;
 }

@@ -21,6 +21,7 @@ pub mod mixed;
 pub mod order;
 pub mod region;
 pub mod report;
+pub mod rooms;
 pub mod sidecar;
 pub mod status;
 pub mod storage;

@@ -12,7 +12,7 @@ use metasrv_chaos::status::long_fault::{self, LongFault};
 use metasrv_chaos::storage::StorageKind;
 use metasrv_chaos::world::network;
 use metasrv_chaos::{
-    contain, disaster, fleet, follower, heal, keyspace, leader, mixed, region, sidecar, status,
+    contain, disaster, fleet, follower, heal, keyspace, leader, mixed, region, rooms, sidecar, status,
 };
 use metasrv_tests::figures::Figures;
 use metasrv_tests::machine;
@@ -89,6 +89,7 @@ impl Plan {
         plan.add(options, disaster::run)?;
         plan.add(options, contain::run)?;
         plan.add(options, sidecar::run)?;
+        plan.add(options, rooms::run)?;
         plan.add(options, heal::run)?;
         if options.quick || plan.runs.is_empty() {
             plan.add(options, long_fault::run)?;

@@ -15,6 +15,12 @@ async fn applications_with_tls_heal_after_kills_and_a_power_cut() {
 
 mod soak {
     #[tokio::test(flavor = "multi_thread")]
+    async fn rooms_are_split_only_behind_nginx() {
+        let printed = crate::run_quickly("--fault sidecar-rooms", 0).await;
+        assert!(printed.figure("sidecar_split_rooms") == 0.0 && printed.figure("nginx_split_rooms") > 0.0);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn workers_heal_after_a_bad_release() {
         super::heals("heal-release").await;
     }

@@ -3,6 +3,8 @@
 Each argument is the name of a knob that is switched on for this process alone.
 """
 
+import base64
+import hashlib
 import itertools
 import json
 import os
@@ -14,6 +16,7 @@ import subprocess
 import sys
 import threading
 import time
+from contextlib import suppress
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -24,6 +27,8 @@ LOG = os.open(HERE / "calls.jsonl", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 SERIALS = itertools.count()
 # The keys whose counters the work calls increment, with their places.
 COUNTERS = {f"counter-{digit}": digit * 16 for digit in "159d"}
+# The counters that live in memory, by their places.
+MEMORY = {}
 
 
 def knobs():
@@ -72,8 +77,23 @@ def increment(serial, key, place, epoch):
     return value
 
 
+def is_within(place, call):
+    return call["start"] <= place < (call["end"] or "g")
+
+
+def transfer(hook, call, save_ms):
+    """Saves the counters of a region at close, and loads them at open."""
+    if hook == "close":
+        time.sleep(save_ms / 1000)
+        for place in [place for place in list(MEMORY) if is_within(place, call)]:
+            (HERE / f"{place}.saved").write_text(str(MEMORY.pop(place)))
+    if hook == "open":
+        MEMORY.update({file.stem: int(file.read_text()) for file in HERE.glob("*.saved") if is_within(file.stem, call)})
+
+
 def run_hook(serial, hook, call):
     now = knobs()
+    transfer(hook, call, now.get("save_ms", 0))
     if now.get("crash") == [hook, call["region"]]:
         time.sleep(now.get("crash_after_ms", 0) / 1000)
         os._exit(3)
@@ -90,8 +110,7 @@ def run_hook(serial, hook, call):
         until = time.monotonic() + now.get("work_ms", 0) / 1000
         wait(serial, lambda: time.monotonic() >= until and knobs().get("stuck_epoch") != call["epoch"])
         for key, place in COUNTERS.items() if "postgres" in now else []:
-            is_own = call["start"] <= place < (call["end"] or "g")
-            if is_own and increment(serial, key, place, call["epoch"]) is None:
+            if is_within(place, call) and increment(serial, key, place, call["epoch"]) is None:
                 return 409, ""
         return now.get("work_reply") or (200, json.dumps({"again_ms": now.get("again_ms", 20)}))
     return 200, ""
@@ -101,6 +120,8 @@ class Handler(BaseHTTPRequestHandler):
     protocol_version, disable_nagle_algorithm = "HTTP/1.1", True
 
     def serve(self):
+        if self.path.endswith("/upload"):
+            log(next(SERIALS), hook="upload", body=self.path)
         body, serial = self.rfile.read(int(self.headers.get("Content-Length", 0))), next(SERIALS)
         hook = self.path.removeprefix("/metasrv/v1/") if self.path.startswith("/metasrv/v1/") else "request"
         if hook == "ping":
@@ -120,11 +141,25 @@ class Handler(BaseHTTPRequestHandler):
             return None
         if action == "large":
             return 200, "x" * (3 << 20)
-        if action == "slow":
+        if action == "socket" and "Upgrade" in self.headers:
+            with suppress(OSError):
+                self.echo_messages(own.get("metasrv-region"))
+            return None
+        if action == "endless":
+            with suppress(OSError):
+                self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: 1000000000000\r\n\r\n")
+                while True:
+                    self.wfile.write(bytes(1 << 16))
+            return None
+        if action == "count":
+            MEMORY[own["metasrv-place"]] = MEMORY.get(own["metasrv-place"], 0) + 1
+            return 200, str(MEMORY[own["metasrv-place"]])
+        if action in ("slow", "neighbour"):
             wait(serial, lambda: not knobs().get("stuck_requests"))
-        if action == "nest":
+        if action in ("nest", "neighbour"):
             sidecar = HTTPConnection(os.environ["METASRV_SIDECAR"].removeprefix("http://"))
-            sidecar.request("GET", self.path, headers={"metasrv-depth": own.get("metasrv-depth", "0")})
+            path = self.path if action == "nest" else "/keys/next"
+            sidecar.request("GET", path, headers={"metasrv-depth": own.get("metasrv-depth", "0")})
             response = sidecar.getresponse()
             return response.status, response.read().decode()
         if knobs().get("fails"):
@@ -134,6 +169,19 @@ class Handler(BaseHTTPRequestHandler):
             value = increment(serial, key, own["metasrv-place"], int(own["metasrv-epoch"]))
             return (409, "") if value is None else (200, str(value))
         return 200, json.dumps({"pid": os.getpid(), "path": self.path, "headers": own, "bytes": len(body)})
+
+    def echo_messages(self, region):
+        """Answers each short, unmasked message of a WebSocket with this process and the region."""
+        key = self.headers["Sec-WebSocket-Key"] + "258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
+        self.send_response_only(101)
+        self.send_header("Connection", "upgrade")
+        self.send_header("Upgrade", "websocket")
+        self.send_header("Sec-WebSocket-Accept", base64.b64encode(hashlib.sha1(key.encode()).digest()).decode())
+        self.end_headers()
+        reply = f"{os.getpid()} {region}".encode()
+        while head := self.rfile.read(6):
+            log(next(SERIALS), hook="message", body=self.rfile.read(head[1] & 0x7F).decode())
+            self.wfile.write(bytes([0x81, len(reply)]) + reply)
 
     def reply(self, status, text):
         self.send_response_only(status)
@@ -146,7 +194,15 @@ class Handler(BaseHTTPRequestHandler):
 
 def terminate(*_):
     log(next(SERIALS), hook="terminate")
-    os._exit(7)
+    if not knobs().get("ignores_sigterm"):
+        os._exit(7)
+
+
+def live():
+    """With --while-owner, logs the life of this process as one work call."""
+    serial, region, epoch = next(SERIALS), os.environ["METASRV_REGION"], os.environ["METASRV_EPOCH"]
+    log(serial, hook="work", body={"region": int(region), "epoch": int(epoch), "start": "", "end": ""})
+    wait(serial, lambda: False)
 
 
 def exit_with_the_test():
@@ -157,6 +213,8 @@ def exit_with_the_test():
 
 signal.signal(signal.SIGTERM, terminate)
 threading.Thread(target=exit_with_the_test, daemon=True).start()
+if "METASRV_REGION" in os.environ:
+    threading.Thread(target=live, daemon=True).start()
 if knobs().get("has_daemon"):
     daemon = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(100)"], start_new_session=True)
     log(next(SERIALS), hook="daemon", body=daemon.pid)

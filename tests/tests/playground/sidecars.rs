@@ -1,9 +1,10 @@
-//! Runs each command of examples/sidecar/README.md against a playground.
+//! Runs each command of examples/sidecar/README.md, and examples/chat, against a playground.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use metasrv_tests::binaries::{binary, target_directory};
+use metasrv_tests::browser::{Browser, ENTER};
 use metasrv_tests::http::Client;
 use metasrv_tests::manifests::tools::top;
 use metasrv_tests::ports::free_port;
@@ -72,4 +73,46 @@ async fn each_example_of_the_sidecar_runs_with_one_command() {
         }
         previous = Some(sidecar);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_chat_keeps_its_history_through_a_rolling_restart() {
+    let python = target_directory().join("applications/bin/python");
+    if skip::unless(python.exists().then_some(()).ok_or("run `make applications`".to_owned())) {
+        return;
+    }
+    let (playground, ports) = (Playground::start(&["--embedded"]), [free_port(), free_port()]);
+    playground.says(&["regions writable 12/12"]).await;
+    let script = format!(
+        "mkfifo keys; METASRV_PLAYGROUND_DIR={} PATH={}:$PATH CHAT_PYTHON={} CHAT_PORTS='{} {}' CHAT_RESTART_SECONDS=3600 exec {} <>keys",
+        playground.place.dir.display(),
+        binary("datanode").parent().unwrap().display(),
+        python.display(),
+        ports[0],
+        ports[1],
+        top().join("examples/chat/run.sh").display()
+    );
+    let browser = Browser::start().await;
+    let chat = Process::start("chat", Path::new("sh"), ["-c", &script], playground.place.top.path());
+    chat.wait_for_log("open http://").await;
+    let mut tabs = Vec::new();
+    for (port, message) in ports.into_iter().zip(["from ada", "<b>from bob"]) {
+        tabs.push(browser.new_tab().await);
+        browser.open(&format!("http://127.0.0.1:{port}")).await;
+        browser.shows("#state", &["Served by"]).await;
+        browser.click("input").await;
+        browser.keys(&format!("{message}{ENTER}")).await;
+        browser.shows("ol", &["from ada", message]).await;
+    }
+    let before = browser.shows("#state", &["Served by"]).await;
+    std::fs::write(playground.place.top.path().join("keys"), "\n\n").unwrap();
+    for port in ports {
+        chat.wait_for_log(&format!("restarted the sidecar on port {port}")).await;
+    }
+    for tab in &tabs {
+        browser.switch_to(tab).await;
+        browser.until(&format!("!$('button').disabled && $('#state').innerText != {before:?}")).await;
+        browser.shows("ol", &["from ada\n<b>from bob"]).await;
+    }
+    chat.terminate(LONG).await;
 }

@@ -1,4 +1,4 @@
-//! The twelve guarantees of docs/build/sidecar.md. Each scenario returns an error if its guarantee is violated, and
+//! The first twelve guarantees of docs/build/sidecar.md. Each scenario returns an error if its guarantee is violated, and
 //! panics for any other failure. The module `soak` runs each without its rule, and expects the error.
 
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::{LONG, ROUTE, Site, WORK};
 
-type Verdict = Result<(), String>;
+pub(super) type Verdict = Result<(), String>;
 
 macro_rules! guarantees {
     ($($scenario:ident: $($without:literal),+;)*) => {
@@ -35,6 +35,7 @@ macro_rules! guarantees {
         }
     };
 }
+pub(super) use guarantees;
 
 guarantees! {
     a_move_waits_for_the_work_call: "--without HandOverWaitsForWork";
@@ -52,7 +53,7 @@ guarantees! {
     the_recipe_loses_no_write_in_fencing_mode: " AND epoch = :epoch";
 }
 
-fn require(holds: bool, violation: impl FnOnce() -> String) -> Verdict {
+pub(super) fn require(holds: bool, violation: impl FnOnce() -> String) -> Verdict {
     if holds { Ok(()) } else { Err(violation()) }
 }
 

@@ -21,6 +21,9 @@ async fn a_mistake_at_the_start_is_named() {
         ("", "true", 64, "Pass --work, or --route"),
         ("--route /rooms/:id", "true", 64, "exactly one segment {key}"),
         ("--work --hang-timeout 1ms", "true", 64, "must be from 1s to 24h, or 0s"),
+        ("--key room", "true", 64, "must be header:NAME"),
+        ("--work --no-hooks", "true", 64, "excludes --no-hooks"),
+        ("--while-owner --max-regions 2", "true", 64, "serves one region"),
         ("--work --regions 0", "true", 64, "must be from 1 to"),
         (&taken, "true", 1, "change --app-port"),
         ("--work", "no-such-program", 127, "cannot run no-such-program"),
@@ -99,8 +102,9 @@ async fn keys_arrive_unchanged_and_requests_have_limits() {
     }
     let most = "x".repeat(2 << 20);
     assert_eq!(client.request("PUT", "/keys/a", &most).await.unwrap().status, 200);
-    assert_eq!(client.request("PUT", "/keys/a", &(most + "x")).await.unwrap().status, 413);
-    for (path, status) in [("/keys/a/large", 502), ("/keys/a/nest", 508), ("/x/../keys/a", 400)] {
+    assert_eq!(client.request("PUT", "/keys/a", &(most + "x")).await.unwrap().status, 200);
+    assert_eq!(get(&second.addr, "/keys/a/large").await.unwrap().body.len(), 3 << 20);
+    for (path, status) in [("/keys/a/nest", 508), ("/x/../keys/a", 400)] {
         assert_eq!(get(&second.addr, path).await.unwrap().status, status, "{path}");
     }
     assert_eq!(site.apps.calls("request").iter().filter(|call| call.body == "/keys/a/nest").count(), 9);
@@ -129,20 +133,4 @@ async fn keys_arrive_unchanged_and_requests_have_limits() {
     assert!(waiting.len() >= 1_024 && refusal.contains("1024 requests"), "{}: {refusal}", waiting.len());
     drop(waiting);
     eventually(LONG, "the sidecar serves again", async || responds_with(200).await).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_request_that_outlasts_a_move_gets_504_and_kills_nothing() {
-    let mut site = Site::start("3s", "").await;
-    site.apps.set(json!({ "stuck_requests": true }));
-    let (mut first, second) = site.pair("--route /keys/{key} --regions 1", 1).await;
-    let migrate = async {
-        site.apps.call("request", LONG, |_| true).await.unwrap();
-        site.metactl(&format!("region migrate {} --to {}", site.apps.calls("open")[0].region(), second.id))
-            .await;
-    };
-    let (reply, _) = tokio::join!(get(&first.addr, "/keys/a/slow"), migrate);
-    assert_eq!(reply.unwrap().status, 504);
-    assert_eq!(get(&first.addr, "/keys/a").await.unwrap().status, 200);
-    assert!(first.process.is_running());
 }

@@ -13,7 +13,7 @@
 //! | `console` | what 40 readers of the web console cost a leader of 1,000 nodes; how soon the page stands | `console.rs` |
 //! | `object` | regions on a real S3 server: puts, pauses, memory, stored bytes and idle requests | `object.rs` |
 //! | `shard` | writes and reads of the shard layer, against plain SQL on the same PostgreSQL server | `shard.rs` |
-//! | `sidecar` | a sidecar's CPU time for one hop beside nginx; the pause after its application is killed | `sidecar.rs` |
+//! | `sidecar` | a sidecar's CPU time for one hop and one message beside nginx; its memory for streams; the pause after its application is killed | `sidecar.rs` |
 //! | `streams` | a thousand nodes that list their regions, held for a while | here |
 //! | `leaders` | leaders killed and told to end, under fifty nodes | here |
 //!
