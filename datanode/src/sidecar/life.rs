@@ -272,11 +272,6 @@ impl Sidecar {
             if self.host.running_calls().iter().any(is_slow) {
                 return "the hook close is slow, so the others were closed together".to_owned();
             }
-            if self.host.end.borrow().is_some() {
-                // A migration ends meanwhile. A split or a merge would wait for this sidecar.
-                sleep(SLOW_CLOSE).await;
-                return "the application has ended".to_owned();
-            }
             sleep(JOIN_POLL).await;
         }
         "the shutdown timeout expired".to_owned()
