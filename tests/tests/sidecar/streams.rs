@@ -1,5 +1,7 @@
 //! The guarantees for streams, slow hand-overs and `--while-owner`. See [`super::guarantees`] for their form.
 
+use std::time::Duration;
+
 use metasrv_tests::http::{Client, get, post};
 use metasrv_tests::metactl;
 use metasrv_tests::sidecar::{Call, Sidecar, late_work, seconds};
@@ -7,7 +9,6 @@ use metasrv_tests::wait::{eventually, throughout};
 use metasrv_tests::websocket::{WebSocket, read_head, send_head};
 use rustix::process::Signal;
 use serde_json::json;
-use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
 
@@ -85,7 +86,7 @@ async fn streams_end_with_their_epoch_and_others_stay(without: &str) -> Verdict 
 }
 
 async fn no_chunk_passes_after_a_pause(without: &str) -> Verdict {
-    let mut site = Site::start("3s", without).await;
+    let mut site = Site::start("5s", without).await;
     let (first, second) = site.pair(ONE_REGION, 1).await;
     let ((mut direct, _), (mut relayed, _)) = (join(&first, "a").await, join(&second, "a").await);
     first.process.signal(Signal::STOP);
@@ -167,16 +168,17 @@ async fn a_slow_close_precedes_the_next_open(without: &str) -> Verdict {
 }
 
 async fn one_application_runs_while_its_sidecar_owns(without: &str) -> Verdict {
-    let mut site = Site::start("3s", without).await;
+    let mut site = Site::start("5s", without).await;
     site.apps.set(json!({ "ignores_sigterm": true }));
     let flags = format!("{ONE_REGION} --while-owner");
     let (mut first, mut second) = site.pair(&flags, 1).await;
-    let reply = get(&second.addr, "/keys/a").await.unwrap();
     let life = site.work_above(0).await;
-    assert!(reply.body.contains(&format!("\"pid\": {},", life.pid)), "{reply}");
     assert_eq!(get(&second.addr, "/other").await.unwrap().status, 503);
 
     site.migrate(life.region(), &second).await.unwrap();
+    // This request arrives before the new application listens.
+    let addr = second.addr.clone();
+    let early = tokio::spawn(async move { get(&addr, "/keys/a").await });
     let next = site.work_above(life.epoch()).await;
     site.apps
         .call("work", LONG, |call| call.pid == next.pid && call.ran_until > next.began + 0.2)
@@ -184,6 +186,8 @@ async fn one_application_runs_while_its_sidecar_owns(without: &str) -> Verdict {
         .unwrap();
     let lives = site.apps.calls("work");
     require(late_work(&lives).is_empty(), || format!("{lives:?} overlap"))?;
+    let reply = early.await.unwrap().unwrap();
+    assert!(reply.body.contains(&format!("\"pid\": {},", next.pid)), "{reply}");
     assert_eq!(site.apps.calls("terminate")[0].pid, life.pid);
     assert_eq!(first.process.ended(LONG).await.code(), Some(137));
 
