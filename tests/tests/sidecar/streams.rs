@@ -86,7 +86,7 @@ async fn streams_end_with_their_epoch_and_others_stay(without: &str) -> Verdict 
 }
 
 async fn no_chunk_passes_after_a_pause(without: &str) -> Verdict {
-    let mut site = Site::start("5s", without).await;
+    let mut site = Site::start("3s", without).await;
     let (first, second) = site.pair(ONE_REGION, 1).await;
     let ((mut direct, _), (mut relayed, _)) = (join(&first, "a").await, join(&second, "a").await);
     first.process.signal(Signal::STOP);
@@ -168,7 +168,7 @@ async fn a_slow_close_precedes_the_next_open(without: &str) -> Verdict {
 }
 
 async fn one_application_runs_while_its_sidecar_owns(without: &str) -> Verdict {
-    let mut site = Site::start("5s", without).await;
+    let mut site = Site::start("3s", without).await;
     site.apps.set(json!({ "ignores_sigterm": true }));
     let flags = format!("{ONE_REGION} --while-owner");
     let (mut first, mut second) = site.pair(&flags, 1).await;
