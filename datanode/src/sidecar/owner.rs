@@ -19,9 +19,9 @@ const REQUEST_GRACE: Duration = Duration::from_secs(1);
 /// The end of an application that ran while its sidecar owned a region.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum End {
-    /// It got SIGTERM, because the region is being handed over.
+    /// The sidecar stopped the application with SIGTERM, to hand its region over.
     HandedOver,
-    /// It exited by itself, or was killed.
+    /// The application exited by itself, was killed, or could not be started.
     Died,
 }
 

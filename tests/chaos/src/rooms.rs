@@ -244,7 +244,7 @@ async fn count_split(seats: &[Seat]) -> Result<usize, String> {
     Ok(rooms.filter(|(first, second)| first == second && first.iter().any(|it| *it != first[0])).count())
 }
 
-/// Returns the highest number of split rooms after any change. After each, one member of every room joins anew.
+/// Returns the highest number of split rooms after any change. One client of every room reconnects after each change.
 async fn split_rooms(scale: Scale, rounds: usize, has_nginx: bool) -> Result<usize, String> {
     let regions = scale.nodes * u64::from(scale.regions);
     let mut servers =

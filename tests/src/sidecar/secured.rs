@@ -68,7 +68,7 @@ impl SecuredSite {
     /// Runs a command of `metactl` as the operator.
     ///
     /// # Errors
-    /// Its output, if its exit code is not 0.
+    /// Returns the output of `metactl` if the command exits with a code other than 0.
     pub async fn command(&self, line: &str) -> Result<Run, String> {
         self.run(&format!("{line} {}", self.flags("admin"))).await
     }
