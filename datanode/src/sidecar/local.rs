@@ -65,8 +65,10 @@ impl Proxy {
         let region = &owned.call.region;
         (if kind == RequestKind::Read { &region.reads } else { &region.writes })
             .fetch_add(1, Ordering::Relaxed);
-        let (began, tracked) = (Instant::now(), keeper.track_request(region.id, kind));
+        let (id, began) = (region.id, Instant::now());
+        let tracked = keeper.track_request(id, kind);
         let response = self.call(request, Some((key, owned))).await;
+        let is_stopped = || keeper.region(id).is_none_or(|lease| lease.is_stopped());
         let error = match response.as_ref().map(Response::status) {
             Ok(status) if status.is_client_error() || status == StatusCode::NOT_IMPLEMENTED => {
                 Some(Error::rejected(""))
@@ -75,8 +77,9 @@ impl Proxy {
                 Some(Error::Failed(format!("a request got status {status}")))
             }
             Ok(_) => None,
-            // A client that abandons its upload is no fault of the region.
-            Err(_) if !request.upload.has_ended() => Some(Error::rejected("")),
+            // An upload that its client abandons, or that a move cuts off, is no fault of the region.
+            Err(_) if request.upload.is_abandoned(self.host.config.call_timeout) => Some(Error::rejected("")),
+            Err(_) if !request.upload.has_ended() && is_stopped() => Some(Error::rejected("")),
             Err(error) => Some(error.clone()),
         };
         self.host.metrics.observe(Operation::Request, began, error.as_ref());

@@ -30,6 +30,10 @@ pub(super) struct Progress {
     /// `None` once the body has ended.
     rest: Option<Body>,
     last_chunk_at: Instant,
+    /// Whether the last read of `rest` found no chunk.
+    awaits_client: bool,
+    /// Whether a read of `rest` has failed.
+    is_broken: bool,
     /// Number of the only reader that may read `rest`, and its waker.
     reader: (u64, Option<Waker>),
 }
@@ -66,7 +70,8 @@ impl Upload {
             return Ok(Upload::Whole(kept.into()));
         }
         let (kept, rest, last_chunk_at) = (Some(kept), Some(body), Instant::now());
-        let progress = Progress { kept, rest, last_chunk_at, reader: (0, None) };
+        let progress =
+            Progress { kept, rest, last_chunk_at, awaits_client: false, is_broken: false, reader: (0, None) };
         Ok(Upload::Streamed(Arc::new(Mutex::new(progress))))
     }
 
@@ -103,6 +108,13 @@ impl Upload {
         }
     }
 
+    /// Returns whether the client has broken the body off, or has let a reader wait for `limit`.
+    pub fn is_abandoned(&self, limit: Duration) -> bool {
+        let Upload::Streamed(progress) = self else { return false };
+        let progress = lock(progress);
+        progress.is_broken || (progress.awaits_client && progress.last_chunk_at.elapsed() >= limit)
+    }
+
     /// Resolves when no chunk of a streamed body has passed for `limit`.
     pub async fn silence(&self, limit: Duration) {
         let Upload::Streamed(progress) = self else { return std::future::pending().await };
@@ -125,7 +137,10 @@ impl Progress {
     fn poll_rest(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         self.reader.1 = Some(cx.waker().clone());
         let Some(rest) = &mut self.rest else { return Poll::Ready(None) };
-        let frame = ready!(Pin::new(&mut *rest).poll_frame(cx));
+        let polled = Pin::new(&mut *rest).poll_frame(cx);
+        self.awaits_client = polled.is_pending();
+        let frame = ready!(polled);
+        self.is_broken |= matches!(frame, Some(Err(_)));
         if frame.is_none() || rest.is_end_stream() {
             self.rest = None;
         }
@@ -211,5 +226,18 @@ mod tests {
         tokio::spawn(to_bytes(upload.body(|| None).unwrap(), usize::MAX));
         upload.silence(LIMIT).await;
         assert_eq!(began.elapsed(), LIMIT * 6);
+        assert!(upload.is_abandoned(LIMIT));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_upload_that_the_application_does_not_read_is_not_abandoned() {
+        let chunks = stream::iter([Ok("x"), Err("reset")]);
+        let upload = Upload::new(Body::from_stream(chunks), false, LIMIT).await.ok().unwrap();
+        let mut body = upload.body(|| None).unwrap().into_data_stream();
+        body.next().await.unwrap().unwrap();
+        upload.silence(LIMIT).await;
+        assert!(!upload.is_abandoned(LIMIT));
+        assert!(body.next().await.unwrap().is_err());
+        assert!(upload.is_abandoned(LIMIT));
     }
 }
