@@ -73,12 +73,37 @@ const MOVED: &[(&str, &str)] = &[
     ("metasrv::wire", "metasrv_base::wire"),
     ("metasrv_client::frontend", "metasrv_client::registration"),
     ("metasrv_client::route_follower", "metasrv_client::route_watcher"),
+    ("metasrv_leader::external_changes", "metasrv_leader::registrar"),
+    ("metasrv_leader::external_changes", "metasrv_leader::routes::external_changes"),
+    ("metasrv_leader::heartbeat", "metasrv_leader::registrar::admission"),
+    ("metasrv_leader::initial_fencing", "metasrv_leader::takeover::initial_fencing"),
+    ("metasrv_leader::lane", "metasrv_leader::pacing"),
+    ("metasrv_leader::leader", "metasrv_leader::pacing"),
+    ("metasrv_leader::leader", "metasrv_leader::reports"),
+    ("metasrv_leader::node", "metasrv_leader::registrar::removal"),
+    ("metasrv_leader::node", "metasrv_leader::routes::drop"),
+    ("metasrv_leader::old_leases", "metasrv_leader::term::old_leases"),
+    ("metasrv_leader::ranges", "metasrv_leader::routes::ranges"),
+    ("metasrv_leader::regions", "metasrv_leader::openings"),
+    ("metasrv_leader::regions", "metasrv_leader::routes"),
+    ("metasrv_leader::regions", "metasrv_leader::routes::create"),
+    ("metasrv_leader::regions", "metasrv_leader::routes::region_ids"),
+    ("metasrv_leader::resign", "metasrv_leader::term::resign"),
+    ("metasrv_leader::storage_changes", "metasrv_leader::recovery::storage_changes"),
+    ("metasrv_leader::term", "metasrv_leader::takeover::begin"),
+    ("metasrv_leader::term_writer", "metasrv_leader::term::writer"),
+    ("metasrv_leader::unreadable_records", "metasrv_leader::takeover::unreadable_records"),
 ];
 
 /// Returns the filter with a rule for the present path of each moved module that its rules match.
 ///
 /// A rule matches by prefix, and the longest one decides. A rule that names the present path wins.
 pub(crate) fn with_present_paths(filter: &str) -> String {
+    // The leader's modules have moved twice: into their crate, and within it.
+    with_next_paths(&with_next_paths(filter))
+}
+
+fn with_next_paths(filter: &str) -> String {
     let rules: Vec<(&str, &str)> =
         filter.split(',').filter_map(|rule| Some(rule.split_at(rule.find(['[', '='])?))).collect();
     let mut added: Vec<(String, &str)> = Vec::new();
@@ -114,6 +139,9 @@ mod tests {
     fn a_released_path_matches_the_present_module() {
         assert!(has("info,metasrv::election=debug", "metasrv_server::election=debug"));
         assert!(has("metasrv::etcd::watch=trace", "metasrv_store::etcd::watch=trace"));
+        for filter in ["metasrv::leader::ranges=debug", "metasrv_leader::ranges=debug"] {
+            assert!(has(filter, "metasrv_leader::routes::ranges=debug"));
+        }
         let nested = "metasrv::control=debug,metasrv::control::ports=off";
         assert!(has(nested, "metasrv_control::procedures=debug"));
         assert!(has(nested, "metasrv_control::monitors::ports=off"));

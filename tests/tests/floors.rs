@@ -7,10 +7,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::architecture::{Source, code, report, sources};
 
 /// The layers of each crate, from the top down. Modules of one layer do not import each other.
-const LAYERS: [(&str, &[&str]); 3] = [
+const LAYERS: [(&str, &[&str]); 4] = [
     (
         "metasrv/store/src",
         &["installation", "routes", "mirror snapshot", "etcd", "schema", "dense_map store"],
+    ),
+    (
+        "metasrv/leader/src",
+        &[
+            "testing",
+            "takeover",
+            "leader",
+            "leases openings registrar reports",
+            "keyspaces",
+            "pacing quarantine routes",
+            "fencing followers recovery",
+            "nodes",
+            "term",
+            "channels mailbox",
+        ],
     ),
     (
         "metasrv/control/src",

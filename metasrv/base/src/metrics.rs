@@ -5,8 +5,10 @@
 //! and `_total`. `docs/reference/metrics.md` is generated from the list.
 
 mod labels;
+mod leader;
 
 pub use labels::Values;
+pub use leader::NodeGauges;
 use metasrv_settings::build;
 use prometheus::{
     Encoder, Gauge, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec,

@@ -75,7 +75,7 @@ impl Controller {
     /// Runs until the term ends.
     async fn run(mut self, mut requests: mpsc::Receiver<LeaderRequest>) {
         let leader = Arc::clone(&self.state.cx.leader);
-        let ended = leader.ended();
+        let ended = leader.leadership().ended();
         tokio::pin!(ended);
         let _reset = GaugeReset(Arc::clone(&leader));
         let mut next_tick = leader.clock().now();
@@ -162,7 +162,7 @@ impl Controller {
         let procedures_due = procedures.tick(cx, now);
         monitors.placement_audit.tick(cx, now);
         monitors.followers.tick(cx, now);
-        if !cx.leader.is_shedding() {
+        if !cx.leader.pacing().is_shedding() {
             schedulers.tick(cx, now);
         }
         monitors.history.tick(cx, now);
@@ -176,7 +176,7 @@ struct GaugeReset(Arc<Leader>);
 
 impl Drop for GaugeReset {
     fn drop(&mut self) {
-        self.0.reset_gauges();
+        self.0.metrics().reset_leader_gauges();
         self.0.metrics().lane_nodes.set(0);
         for kind in [Kind::KeyspaceMissing, Kind::KeyspaceMisplaced, Kind::OpeningsFail, Kind::StorageMissing]
         {

@@ -185,15 +185,15 @@ impl Failover {
     fn plan(&mut self, cx: &mut Context, now: BootTime) {
         if now >= self.report_at {
             self.report_at = now + REPORT_INTERVAL;
-            cx.leader.report_unserved(now);
-            cx.leader.check_storages(now);
+            cx.leader.opener().report_unserved(now);
+            cx.leader.recovery().check_storages(now);
             cx.leader.report_unreadable_records(now);
             let batch_size = cx.leader.writer().batch_size();
             if batch_size + 1 < MAX_CHANGES {
                 let what = format!(
                     "etcd refused a transaction as too large, so the leader changes at most {batch_size} records at once"
                 );
-                cx.leader.raise_condition(Kind::StoreLimits, "", &what, now);
+                cx.leader.metrics().found.raise(Kind::StoreLimits, "", &what, now);
             }
         }
         let mut gone = cx.lost_nodes.clone();
@@ -311,12 +311,13 @@ impl Failover {
         let mut counted = has_groups.then(|| CountedGroups::take(&mut self.groups, cx, cluster, now));
         let no_groups = BTreeMap::new();
         let restarting = cx.settings.restarting_nodes(cluster, now);
-        let mut successors = cx.leader.successors(cluster, held.iter().flatten().map(|held| held.region));
+        let mut successors =
+            cx.leader.followers().successors(cluster, held.iter().flatten().map(|held| held.region));
         targets::prefer_proven(cx, lost, &candidates, &mut successors);
         let retried = targets::prefer_untried(cx, lost, &candidates, &mut successors);
         let situation = Situation {
             gone: &gone,
-            grant_wait: cx.leader.timing().grant_wait(),
+            grant_wait: cx.leader.leadership().timing().grant_wait(),
             old_leases_expired_at: cx.leader.leadership().old_leases_expired_at(),
             storages_refuse: lost.iter().all(|lost| lost.is_fenced),
             verdict,
@@ -342,7 +343,7 @@ impl Failover {
                     node.id
                 );
                 let storage = format!("storage {storage}");
-                cx.leader.raise_condition(Kind::StorageMissing, &storage, &what, now);
+                cx.leader.metrics().found.raise(Kind::StorageMissing, &storage, &what, now);
                 self.missing_storages.insert(storage, (node, region));
             }
         }
@@ -461,7 +462,7 @@ fn withhold(
 impl Failover {
     fn start_batch(&mut self, cx: &mut Context, batch: &[(RouteChange, String)], is_evacuation: bool) {
         let trusted_until = cx.leader.clock().now() + SILENCE_GRACE_PERIOD;
-        cx.leader.expect_regions(batch.iter().map(|(change, _)| (change.region, change.to)));
+        cx.leader.quarantine().expect_regions(batch.iter().map(|(change, _)| (change.region, change.to)));
         for (change, _) in batch {
             let nodes = cx.leader.nodes();
             let by_silence =
@@ -493,7 +494,7 @@ impl Failover {
             if too_early {
                 send_open_instructions(&leader, &mailbox, &batch);
             }
-            let outcome = leader.change_routes(&batch, Vec::new(), events).await;
+            let outcome = leader.routes().change_routes(&batch, Vec::new(), events).await;
             if outcome.is_ok() && !too_early {
                 send_open_instructions(&leader, &mailbox, &batch);
             }
@@ -508,9 +509,10 @@ impl Failover {
 /// Returns the metric label for the copy on a failover's target, or `None` for a region without followers.
 fn target_warmth(leader: &Leader, change: &RouteChange) -> Option<&'static str> {
     let state = leader
+        .followers()
         .placements()
         .contains(change.region)
-        .then(|| leader.follower_state(change.region, &change.to))?;
+        .then(|| leader.followers().follower_state(change.region, &change.to))?;
     Some(state.filter(|state| *state != FollowerState::Failed).map_or("cold", FollowerState::name))
 }
 
@@ -535,7 +537,7 @@ pub fn send_open_instructions(leader: &Leader, mailbox: &HeartbeatMailbox, batch
         by_node.entry(change.to).or_default().push(opened);
     }
     for (node, regions) in by_node {
-        leader.send_open_instruction(mailbox, &node, &regions);
+        leader.opener().send_open_instruction(mailbox, &node, &regions);
     }
 }
 
@@ -556,7 +558,7 @@ impl Failover {
                 for change in &batch {
                     self.isolated.remove(&change.region);
                 }
-                cx.leader.count_failovers(batch.len());
+                cx.leader.metrics().count_failovers(batch.len());
                 for target in warmth {
                     cx.leader.metrics().follower_failovers.with_label_values(&[target]).inc();
                 }
@@ -574,11 +576,11 @@ impl Failover {
                 let from = name(batch.iter().map(|change| change.from.id).collect());
                 let to = name(batch.iter().map(|change| change.to.id).collect());
                 let regions = format_count(batch.len(), "region");
-                tracing::info!(term = %cx.leader.term(), "{regions} of {from} moved to {to}");
+                tracing::info!(term = %cx.leader.leadership().term(), "{regions} of {from} moved to {to}");
                 self.reopening.track(&cx.leader, &batch);
             }
             Err(error) => {
-                tracing::warn!(term = %cx.leader.term(), %error, regions = batch.len(), "failover transaction failed; planning again");
+                tracing::warn!(term = %cx.leader.leadership().term(), %error, regions = batch.len(), "failover transaction failed; planning again");
                 self.groups.clear();
                 for change in &batch {
                     cx.leader.nodes().withhold(&change.from, change.region, false);
@@ -597,7 +599,7 @@ impl Failover {
                     // The store refused the size, so plan smaller batches at once.
                     _ if batch.len() > cx.leader.writer().batch_size() => {}
                     RelocateError::Commit(CommitError::Refused(error)) if !error.is_retryable() => {
-                        cx.leader.raise_condition(Kind::FailoverRejected, "", &error.to_string(), now);
+                        cx.leader.metrics().found.raise(Kind::FailoverRejected, "", &error.to_string(), now);
                         self.retry_timer.record_failure(now);
                     }
                     _ => self.retry_timer.record_failure(now),
@@ -649,8 +651,9 @@ impl Failover {
         } else {
             let must_leave =
                 cx.claims.is_draining(key) || entry.write_health.vitals.fitness() > Fitness::Probation;
-            let may_leave =
-                |id: &RegionId| must_leave || entry.lacks_data_of(*id) || cx.leader.may_fail_over(*id, now);
+            let may_leave = |id: &RegionId| {
+                must_leave || entry.lacks_data_of(*id) || cx.leader.quarantine().may_fail_over(*id, now)
+            };
             let unserved: BTreeSet<RegionId> = entry.unserved_regions().filter(may_leave).collect();
             let remaining = unserved.iter().filter(|id| after.is_none_or(|after| **id > after));
             remaining.filter(|id| is_free(id)).take(limit).filter_map(snapshot).collect()
@@ -660,7 +663,7 @@ impl Failover {
             health,
             holder: entry.holder.current(),
             exit_proof: entry.exit_proof.as_deref().copied(),
-            is_fenced: cx.leader.leadership().fencing().is_relied_on_for(&entry.storage),
+            is_fenced: cx.leader.fencing().is_relied_on_for(&entry.storage),
             regions,
         })
     }

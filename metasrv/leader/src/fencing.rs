@@ -14,18 +14,21 @@
 //! For an [exempt](metasrv_core::exemption) storage, every state is like `off`.
 
 mod exemptions;
-mod past_lease;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, Ordering};
 
 use metasrv_core::exemption;
 use metasrv_proto::admin::FencingRecord;
 use metasrv_store::schema::record::Versioned;
 use parking_lot::RwLock;
+use tokio::sync::mpsc;
 
-use crate::registrar::original_storage;
+use crate::channels::RegistrarRequest;
+use crate::nodes::{Node, NodeTable, original_storage};
+use crate::term::{Leadership, TermHandles, TermWriter};
+
 pub use exemptions::{FencingPlan, NotAdmitted};
-pub use past_lease::PastLeaseTracker;
 
 /// Whether leases or storage fencing protect regions from a second writer, including the transitions between
 /// the two.
@@ -57,7 +60,6 @@ impl FencingMode {
 }
 
 /// The current fencing state and the revision of its stored record.
-#[derive(Default)]
 pub struct Fencing {
     state: AtomicU8,
     /// Mod revision of the fencing record. 0 if there is none.
@@ -68,12 +70,30 @@ pub struct Fencing {
     record: RwLock<FencingRecord>,
     /// The storage whose exemption is about to end. It admits no datanode that does not fence.
     closing: RwLock<Option<String>>,
+    leadership: Arc<Leadership>,
+    writer: Arc<TermWriter>,
+    registrar: mpsc::Sender<RegistrarRequest>,
+    nodes: Arc<NodeTable>,
 }
 
 impl Fencing {
     /// Restores the fencing state from the record that an earlier term stored.
-    pub fn inherited(record: Option<&Versioned<FencingRecord>>) -> Fencing {
-        let fencing = Fencing::default();
+    pub(crate) fn new(
+        term: &TermHandles,
+        nodes: &Arc<NodeTable>,
+        record: Option<&Versioned<FencingRecord>>,
+    ) -> Fencing {
+        let fencing = Fencing {
+            state: AtomicU8::default(),
+            revision: AtomicI64::default(),
+            changing: AtomicBool::default(),
+            record: RwLock::default(),
+            closing: RwLock::default(),
+            leadership: Arc::clone(&term.leadership),
+            writer: Arc::clone(&term.writer),
+            registrar: term.registrar.clone(),
+            nodes: Arc::clone(nodes),
+        };
         if let Some(Versioned { value, revision }) = record {
             fencing.set_stored(Some(value.clone()), *revision);
         }
@@ -151,5 +171,10 @@ impl Fencing {
     /// Marks the write of the fencing record as finished, whether or not it succeeded.
     pub fn end_change(&self) {
         self.changing.store(false, Ordering::Release);
+    }
+
+    /// Returns whether the node's storage rejects its writes as soon as another process opens the region.
+    pub(crate) fn is_storage_fenced(&self, node: &Node) -> bool {
+        self.is_relied_on_for(&node.storage) && !node.storage.is_empty()
     }
 }

@@ -3,18 +3,22 @@
 //!
 //! A query that reads several datanodes takes their locks one at a time. Its caller must hold none.
 
-use metasrv_core::follower::{FollowerState, MAX_FOLLOWERS, Successors, may_announce};
+mod placements;
+mod table;
+
+use std::sync::Arc;
+
+use metasrv_core::follower::{FollowerState, Successors};
 use metasrv_core::health_verdict::Contact;
 use metasrv_core::id::{ClusterId, Incarnation, NodeKey, RegionId, Role};
-use metasrv_core::procedure::instruction::HeldAs;
 use metasrv_core::time::BootTime;
-use metasrv_proto::admin::{FollowerSet, RegionFollower, RegionTarget};
-use metasrv_store::schema::region::Region;
+use metasrv_proto::admin::{FollowerSet, RegionFollower};
 
-use super::follower_reports::FollowerReports;
-use super::leader::Leader;
-use super::node_state::Node;
-use super::sparse::Empty as _;
+use crate::nodes::{Node, NodeTable};
+use crate::term::{Leadership, TermHandles, TermWriter};
+
+pub use placements::{FollowerSelection, PlacementChange};
+pub use table::{Placement, PlacementTable};
 
 /// The parts of a heartbeat response that concern followers.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -25,28 +29,24 @@ pub struct FollowerReply {
     pub is_ready: bool,
 }
 
-impl Node {
-    /// Returns the followers that the node's recorded process has reported.
-    pub fn follower_reports(&self) -> &FollowerReports {
-        if self.followers.process == self.holder.current() { &self.followers } else { FollowerReports::EMPTY }
-    }
-
-    /// Returns the epoch and range of a region that this node leads, if its followers may be told them.
-    pub fn follow_target(&self, id: RegionId) -> Option<RegionTarget> {
-        let route = self.regions.get(&id)?;
-        let held = self.regions.holds(id).filter(|held| held.role != HeldAs::Candidate);
-        // A process without region sets reports only through the list for which it is granted leases.
-        let reported = self.regions.granted_at(&id).map(|_| route.epoch).or(held.map(|held| held.epoch));
-        may_announce(route.epoch, reported).then(|| RegionTarget {
-            region_id: id.0,
-            epoch: route.epoch.0,
-            range: route.range().map(|range| range.unpack()),
-            ..RegionTarget::default()
-        })
-    }
+/// The placements of the regions with followers.
+pub struct Followers {
+    placements: PlacementTable,
+    leadership: Arc<Leadership>,
+    writer: Arc<TermWriter>,
+    nodes: Arc<NodeTable>,
 }
 
-impl Leader {
+impl Followers {
+    pub(crate) fn new(term: &TermHandles, nodes: &Arc<NodeTable>, placements: PlacementTable) -> Followers {
+        Followers {
+            placements,
+            leadership: Arc::clone(&term.leadership),
+            writer: Arc::clone(&term.writer),
+            nodes: Arc::clone(nodes),
+        }
+    }
+
     /// Records the follower set of a heartbeat. A handshake without a set reports that there are no followers.
     pub fn record_followers(
         &self,
@@ -83,20 +83,6 @@ impl Leader {
         reply
     }
 
-    /// Returns whether any region has followers, or should have.
-    pub fn wants_followers(&self) -> bool {
-        !self.placements.is_empty() || self.ready_keyspaces().values().any(|it| it.settings.followers > 0)
-    }
-
-    /// Returns the number of followers that a region should have.
-    pub fn wanted_followers(&self, id: RegionId, route: &Region) -> u32 {
-        let wanted = match route.range() {
-            Some(range) => self.ready_keyspaces().get(&range.keyspace_id()).map(|it| it.settings.followers),
-            None => self.placements.get(id).map(|placement| placement.followers),
-        };
-        wanted.unwrap_or(0).min(MAX_FOLLOWERS)
-    }
-
     /// Returns the followers of a region that is routed to `routed`, for operators.
     pub fn describe_followers(
         &self,
@@ -106,7 +92,7 @@ impl Leader {
     ) -> Vec<RegionFollower> {
         let Some(placement) = self.placements.get(region) else { return Vec::new() };
         let describe = |key: NodeKey| {
-            let entry = self.nodes.get(&key).filter(|entry| self.contact(entry, now) == Contact::Heard);
+            let entry = self.nodes.get(&key).filter(|entry| self.nodes.contact(entry, now) == Contact::Heard);
             let reports = entry.as_ref().map(|entry| entry.follower_reports());
             let report = reports.and_then(|reports| reports.copies.get(&region));
             let unreported = if reports.is_some() { "pending" } else { "absent" };
@@ -193,5 +179,10 @@ impl Leader {
                 )
             })
         })
+    }
+
+    /// Returns the lists of copies of the regions with followers.
+    pub fn placements(&self) -> &PlacementTable {
+        &self.placements
     }
 }

@@ -9,35 +9,40 @@
 //!
 //! Only one keyspace is created or dropped at a time.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod warnings;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use metasrv_base::clock::wall_clock_ms;
-use metasrv_base::format::{format_list, format_named, unknown_zones_warning};
+use metasrv_base::format::unknown_name;
 use metasrv_core::catalog::{Entry, drop_epoch};
 use metasrv_core::grant::Reported;
 use metasrv_core::id::{ClusterId, Epoch, NodeKey, RegionId, Role};
 use metasrv_core::keyspace::{even_bounds, ranges, regions_per_node};
-use metasrv_core::placement::{is_allowed, serves};
+use metasrv_core::placement::serves;
 use metasrv_proto::admin::{
     ConfigureKeyspaceRequest, KeyRange, Keyspace, KeyspaceRecord, KeyspaceSettings, KeyspaceState,
     StoredEvent,
 };
+use metasrv_proto::key::PackedRange;
 use metasrv_store::schema::event;
 use metasrv_store::schema::keyspace::{keyspace_to_proto, settings_with_defaults};
 use metasrv_store::schema::record::{self, Versioned};
 use metasrv_store::schema::region::Region;
 use metasrv_store::store::Change;
 use metasrv_store::store::fenced::{CommitError, Write};
+use parking_lot::RwLock;
 
-use super::dedicated::DedicatedStorages;
-use super::keyspace_table::{KeyspaceRecords, KnownKeyspace};
-use super::leader::Leader;
-use super::node_state::Node;
-use super::regions::{CreateError, NewRegions, RelocateError};
-use super::route_edits::RouteEdit;
+use crate::followers::Followers;
 use crate::mailbox::Pushers;
+use crate::nodes::{Node, NodeTable};
+use crate::routes::{
+    CreateError, DedicatedStorages, NewRegions, RangeRegion, RelocateError, RouteEdit, Routes,
+};
+use crate::term::{Leadership, TermHandles, TermWriter};
 
 /// Maximum number of keyspaces in one installation.
 const MAX_KEYSPACES: usize = 1_000;
@@ -51,6 +56,17 @@ const CLEANUP_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of passes over a keyspace's regions when dropping it. A concurrent route change forces
 /// another pass.
 const MAX_DROP_ATTEMPTS: usize = 100;
+
+pub(crate) type KeyspaceRecords = BTreeMap<String, Versioned<KeyspaceRecord>>;
+
+/// A keyspace in the ready state, with all its regions created.
+#[derive(Clone, PartialEq, Debug)]
+pub struct KnownKeyspace {
+    /// Name of the keyspace.
+    pub name: String,
+    /// Settings of the keyspace, with defaults filled in.
+    pub settings: KeyspaceSettings,
+}
 
 /// A request to create a keyspace. The name and bounds are already validated.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -99,7 +115,56 @@ pub enum KeyspaceError {
     Busy,
 }
 
-impl Leader {
+/// The error for a keyspace name that does not exist.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct KeyspaceNotFound(String);
+
+/// The leader's copy of the keyspace records.
+pub struct Keyspaces {
+    /// The ready keyspaces by id, for readers that must not wait for the `records` lock.
+    ready: RwLock<Arc<BTreeMap<u64, KnownKeyspace>>>,
+    has_any: AtomicBool,
+    /// Locked for the whole duration of creating, changing or dropping a keyspace.
+    records: tokio::sync::Mutex<KeyspaceRecords>,
+    leadership: Arc<Leadership>,
+    writer: Arc<TermWriter>,
+    nodes: Arc<NodeTable>,
+    followers: Arc<Followers>,
+    routes: Arc<Routes>,
+}
+
+impl Keyspaces {
+    pub(crate) fn new(
+        term: &TermHandles,
+        nodes: &Arc<NodeTable>,
+        followers: &Arc<Followers>,
+        routes: &Arc<Routes>,
+        records: KeyspaceRecords,
+    ) -> Keyspaces {
+        Keyspaces {
+            ready: RwLock::new(list_ready(&records)),
+            has_any: AtomicBool::new(!records.is_empty()),
+            records: tokio::sync::Mutex::new(records),
+            leadership: Arc::clone(&term.leadership),
+            writer: Arc::clone(&term.writer),
+            nodes: Arc::clone(nodes),
+            followers: Arc::clone(followers),
+            routes: Arc::clone(routes),
+        }
+    }
+
+    /// Returns whether any keyspace exists, ready or not.
+    pub fn has_any(&self) -> bool {
+        self.has_any.load(Ordering::Relaxed)
+    }
+
+    fn refresh_cache(&self, records: &KeyspaceRecords) {
+        let ready = list_ready(records);
+        *self.ready.write() = ready;
+        self.has_any.store(!records.is_empty(), Ordering::Relaxed);
+    }
+
     /// Creates a keyspace with all its regions. Returns the keyspace and its regions by node. The caller must
     /// instruct the nodes to open them.
     ///
@@ -111,7 +176,7 @@ impl Leader {
         new: NewKeyspace,
     ) -> Result<(Keyspace, BTreeMap<NodeKey, Vec<Reported>>), KeyspaceError> {
         let NewKeyspace { name, hashed, bounds, cluster, settings, reason } = new;
-        let mut known = self.keyspaces.records.lock().await;
+        let mut known = self.records.lock().await;
         if known.contains_key(&name) {
             return Err(KeyspaceError::Taken(name));
         }
@@ -130,7 +195,7 @@ impl Leader {
                 zones: &[],
                 followers: 0,
             };
-            self.wait_for_known_nodes(pushers, &anywhere).await;
+            self.routes.wait_for_known_nodes(pushers, &anywhere).await;
         }
         let bounds = match hashed {
             None => bounds,
@@ -155,8 +220,8 @@ impl Leader {
             followers: settings.as_ref().map_or(0, |settings| settings.followers),
         };
         // Check placement first, so that nothing is written if no datanode can take the regions.
-        self.wait_for_known_nodes(pushers, &wanted).await;
-        self.place_regions(pushers, &wanted).await.map_err(|error| {
+        self.routes.wait_for_known_nodes(pushers, &wanted).await;
+        self.routes.place_regions(pushers, &wanted).await.map_err(|error| {
             match (error, self.zone_warning(cluster, &zones)) {
                 (CreateError::Excluded(why), Some(zones)) => CreateError::Excluded(format!("{why}; {zones}")),
                 (error, _) => error,
@@ -168,11 +233,11 @@ impl Leader {
             state: KeyspaceState::Creating.into(),
             created_at_ms: wall_clock_ms(),
             reason: reason.clone(),
-            term: self.term().0,
+            term: self.leadership.term().0,
             settings,
         };
         self.write_keyspace(&mut known, &name, &record, None).await?;
-        let created = match self.create_regions(pushers, &wanted).await {
+        let created = match self.routes.create_regions(pushers, &wanted).await {
             Ok(created) => {
                 record.set_state(KeyspaceState::Ready);
                 let history_event = event::keyspace_created(cluster, &name, ranges.len(), &record.reason);
@@ -193,59 +258,9 @@ impl Leader {
         }
     }
 
-    /// Returns warnings about the placement of a keyspace: zones that no datanode has, datanodes with different storages that all
-    /// may get its regions, and too few datanodes for its followers.
-    pub fn keyspace_warnings(&self, name: &str) -> Vec<String> {
-        let keyspaces = self.ready_keyspaces();
-        let Some((id, keyspace)) = keyspaces.iter().find(|(_, keyspace)| keyspace.name == name) else {
-            return Vec::new();
-        };
-        let regions = self.keyspace_regions(*id);
-        let Some((NodeKey { cluster, .. }, ..)) = regions.first().copied() else {
-            return Vec::new();
-        };
-        let followers =
-            self.follower_warning(regions.iter().map(|(node, ..)| *node), keyspace.settings.followers);
-        let zones = &keyspace.settings.zones;
-        let mut storages: BTreeMap<Arc<str>, BTreeSet<u64>> = BTreeMap::new();
-        let mut dedicated = DedicatedStorages::new(name);
-        for entry in self.nodes.iter().filter(|entry| entry.key().cluster == cluster && !entry.is_dead()) {
-            let may_get =
-                entry.supports_ranges && serves(&entry.keyspaces, name) && is_allowed(zones, &entry.zone);
-            if may_get && !entry.storage.is_empty() {
-                storages.entry(Arc::clone(&entry.storage)).or_default().insert(entry.key().id.0);
-                dedicated.add_node(&entry.keyspaces, &entry.storage);
-            }
-        }
-        let holders: BTreeSet<u64> = regions.iter().map(|(node, ..)| node.id.0).collect();
-        storages.retain(|id, nodes| dedicated.admits(id) || !nodes.is_disjoint(&holders));
-        let spans = (storages.len() > 1).then(|| {
-            let each = storages.iter().map(|(storage, nodes)| format!("{storage} ({})", format_named("datanode", nodes)));
-            format!(
-                "datanodes with {} different storages may get regions of keyspace {name}: {}. A region never leaves its storage. If \
-                 these are different services, start each datanode with the keyspaces that it serves (datanode run --keyspaces), then \
-                 drop the keyspace and create it again before you write to it",
-                storages.len(),
-                format_list(each)
-            )
-        });
-        self.zone_warning(cluster, zones).into_iter().chain(spans).chain(followers).collect()
-    }
-
-    fn zone_warning(&self, cluster: ClusterId, zones: &[String]) -> Option<String> {
-        let datanodes = self
-            .nodes
-            .iter()
-            .filter(|entry| entry.key().role == Role::Datanode && entry.key().cluster == cluster);
-        unknown_zones_warning(
-            zones,
-            datanodes.filter(|entry| !entry.has_left()).map(|entry| entry.zone.clone()),
-        )
-    }
-
     /// Returns the keyspaces in the ready state, by id.
     pub fn ready_keyspaces(&self) -> Arc<BTreeMap<u64, KnownKeyspace>> {
-        Arc::clone(&self.keyspaces.ready.read())
+        Arc::clone(&self.ready.read())
     }
 
     /// Returns the zones that a region's keyspace allows. Empty means any zone.
@@ -277,7 +292,7 @@ impl Leader {
         change: &ConfigureKeyspaceRequest,
     ) -> Result<Keyspace, KeyspaceError> {
         let name = &change.name;
-        let mut known = self.keyspaces.records.lock().await;
+        let mut known = self.records.lock().await;
         let held = known.get(name).filter(|held| held.value.state() == KeyspaceState::Ready);
         let missing = || KeyspaceError::Missing(self.keyspace_not_found(name));
         let mut record = held.ok_or_else(missing)?.value.clone();
@@ -291,7 +306,7 @@ impl Leader {
         }));
         if after != before {
             record.settings = Some(after.clone());
-            record.term = self.term().0;
+            record.term = self.leadership.term().0;
             let history_event = event::keyspace_changed(name, &after, &change.reason);
             self.write_keyspace(&mut known, name, &record, Some(history_event)).await?;
         }
@@ -304,7 +319,7 @@ impl Leader {
     /// # Errors
     /// [`KeyspaceError`] if the keyspace does not exist, a write fails, or its routes keep changing.
     pub async fn drop_keyspace(&self, name: &str, reason: &str) -> Result<usize, KeyspaceError> {
-        let mut known = self.keyspaces.records.lock().await;
+        let mut known = self.records.lock().await;
         let missing = || KeyspaceError::Missing(self.keyspace_not_found(name));
         let mut record = known.get(name).ok_or_else(missing)?.value.clone();
         record.set_state(KeyspaceState::Dropping);
@@ -324,7 +339,7 @@ impl Leader {
         routes: &[RouteEdit],
         events: Vec<StoredEvent>,
     ) -> Result<(), RelocateError> {
-        let mut known = self.keyspaces.records.lock().await;
+        let mut known = self.records.lock().await;
         if known.contains_key(name) {
             return Ok(());
         }
@@ -334,22 +349,24 @@ impl Leader {
             state: KeyspaceState::Ready.into(),
             created_at_ms: wall_clock_ms(),
             reason: "recovered from the storage".to_owned(),
-            term: self.term().0,
+            term: self.leadership.term().0,
             settings: None,
         };
-        let change = Change::Put { key: self.writer.keys.keyspace(name), value: record::encode(&value) };
-        let revision =
-            self.edit_routes_with(routes, Some(Write { change, expected_mod_revision: 0 }), events).await?;
+        let change = Change::Put { key: self.writer.keys().keyspace(name), value: record::encode(&value) };
+        let revision = self
+            .routes
+            .edit_routes_with(routes, Some(Write { change, expected_mod_revision: 0 }), events)
+            .await?;
         known.insert(name.to_owned(), Versioned { value, revision });
-        self.keyspaces.refresh_cache(&known);
+        self.refresh_cache(&known);
         Ok(())
     }
 
     /// Deletes keyspaces that earlier terms left partly created or partly dropped. Retries until all are
     /// gone.
-    pub(super) async fn clean_up_keyspaces(&self) {
+    pub(crate) async fn clean_up_keyspaces(&self) {
         loop {
-            let mut known = self.keyspaces.records.lock().await;
+            let mut known = self.records.lock().await;
             let is_left = |held: &Versioned<KeyspaceRecord>| held.value.state() != KeyspaceState::Ready;
             let left: Vec<String> =
                 known.iter().filter(|(_, held)| is_left(held)).map(|(name, _)| name.clone()).collect();
@@ -398,14 +415,14 @@ impl Leader {
         record: &KeyspaceRecord,
         history_event: Option<StoredEvent>,
     ) -> Result<(), CommitError> {
-        let key = self.writer.keys.keyspace(name);
+        let key = self.writer.keys().keyspace(name);
         let expected_mod_revision = known.get(name).map_or(0, |held| held.revision);
         let mut writes =
             vec![Write { change: Change::Put { key, value: record::encode(record) }, expected_mod_revision }];
         writes.extend(self.writer.timeline_entry(history_event.into_iter().collect()));
         let revision = self.writer.commit(writes).await?;
         known.insert(name.to_owned(), Versioned { value: record.clone(), revision });
-        self.keyspaces.refresh_cache(known);
+        self.refresh_cache(known);
         Ok(())
     }
 
@@ -416,20 +433,22 @@ impl Leader {
         if let Some(epoch) = regions.iter().map(|(.., epoch)| drop_epoch(*epoch)).max() {
             // The state of the record already keeps the keyspace from being used again.
             let entry = Entry::KeyspaceDropped(record.id, epoch);
-            self.record_drops(regions.iter().map(|(node, region, _)| (*node, *region, entry.clone()))).await;
+            self.routes
+                .record_drops(regions.iter().map(|(node, region, _)| (*node, *region, entry.clone())))
+                .await;
         }
         let mut dropped = 0_usize;
         for _ in 0..MAX_DROP_ATTEMPTS {
             let regions = self.keyspace_regions(record.id);
             if regions.is_empty() {
-                let change = Change::Delete { key: self.writer.keys.keyspace(name) };
+                let change = Change::Delete { key: self.writer.keys().keyspace(name) };
                 self.writer.commit(vec![Write { change, expected_mod_revision: revision }]).await?;
                 known.remove(name);
-                self.keyspaces.refresh_cache(known);
+                self.refresh_cache(known);
                 return Ok(dropped);
             }
             for chunk in regions.chunks(self.writer.batch_size()) {
-                match self.drop_regions(chunk, &format!("keyspace {name} was dropped")).await {
+                match self.routes.drop_regions(chunk, &format!("keyspace {name} was dropped")).await {
                     Ok(()) => dropped = dropped.saturating_add(chunk.len()),
                     // The store refused the size, so start another pass with smaller batches.
                     Err(_) if chunk.len() > self.writer.batch_size() => break,
@@ -457,4 +476,42 @@ impl Leader {
         }
         found
     }
+
+    /// Returns the message for an unknown keyspace.
+    pub fn keyspace_not_found(&self, name: &str) -> String {
+        unknown_name("keyspace", name, self.ready_keyspaces().values().map(|keyspace| &keyspace.name))
+    }
+
+    /// Returns a region of the keyspace that matches the predicate, or `None`. Scans all regions.
+    ///
+    /// # Errors
+    /// [`KeyspaceNotFound`] if no region belongs to the keyspace.
+    pub fn find_range_region(
+        &self,
+        keyspace: &str,
+        predicate: impl Fn(RegionId, &PackedRange) -> bool,
+    ) -> Result<Option<RangeRegion>, KeyspaceNotFound> {
+        let mut is_there = false;
+        for entry in self.nodes.iter() {
+            for (id, region) in entry.regions.iter() {
+                let in_keyspace = region.group().is_some_and(|group| **group == *keyspace);
+                let Some(range) = region.range().filter(|_| in_keyspace) else { continue };
+                is_there = true;
+                if predicate(*id, range) {
+                    let (node, range) = (*entry.key(), range.unpack());
+                    return Ok(Some(RangeRegion { node, region: *id, epoch: region.epoch, range }));
+                }
+            }
+        }
+        if is_there { Ok(None) } else { Err(KeyspaceNotFound(self.keyspace_not_found(keyspace))) }
+    }
+}
+
+fn list_ready(records: &KeyspaceRecords) -> Arc<BTreeMap<u64, KnownKeyspace>> {
+    let whole = records.iter().filter(|(_, held)| held.value.state() == KeyspaceState::Ready);
+    let known = |(name, held): (&String, &Versioned<KeyspaceRecord>)| {
+        let settings = settings_with_defaults(held.value.settings.as_ref());
+        (held.value.id, KnownKeyspace { name: name.clone(), settings })
+    };
+    Arc::new(whole.map(known).collect())
 }

@@ -1,53 +1,112 @@
-//! The [`Leader`] type and its accessors. The modules that import it add the leader's operations.
+//! [`Leader`] holds the parts of one term, and has the few operations that span several of them.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
+use dashmap::DashMap;
+use metasrv_base::conditions::Kind;
 use metasrv_base::metrics::Metrics;
-use metasrv_core::id::{Incarnation, NodeId, NodeKey, Term};
-use metasrv_core::pacing;
-use metasrv_core::stats::{NodeStat, Verdict};
+use metasrv_core::follower::MAX_FOLLOWERS;
+use metasrv_core::id::{NodeKey, RegionId};
 use metasrv_core::time::{BootTime, Clock};
-use metasrv_core::timing::Timing;
-use metasrv_store::schema::keys::Keys;
-use metasrv_store::schema::record;
-use metasrv_store::schema::region::AttributeInterner;
-use parking_lot::Mutex;
+use metasrv_proto::admin::FencingRecord;
+use metasrv_store::mirror::region_index::RegionIndex;
+use metasrv_store::schema::record::Versioned;
+use metasrv_store::schema::region::Region;
 
-use super::keyspace_table::Keyspaces;
-use super::leadership::Leadership;
-use super::loop_channel::LoopHandle;
-use super::node_table::NodeTable;
-use super::placement_table::PlacementTable;
-use super::quarantine::Quarantine;
-use super::recovery_status::Recovery;
-use super::skipped_record::UnreadableRecord;
-use super::term_writer::TermWriter;
+use crate::channels::LoopHandle;
+use crate::fencing::Fencing;
+use crate::followers::{Followers, PlacementTable};
+use crate::keyspaces::{KeyspaceRecords, Keyspaces};
+use crate::leases::Leases;
+use crate::nodes::{Node, NodeTable, PortAfterExit, ProbeState};
+use crate::openings::Opener;
+use crate::pacing::Pacing;
+use crate::quarantine::Quarantine;
+use crate::recovery::Recovery;
+use crate::registrar::Registrar;
+use crate::reports::Reports;
+use crate::routes::{RegionIdCounter, Routes};
+use crate::term::{Leadership, TermHandles, TermWriter};
 
-/// The state of the leader for one term: its leadership lease, the node table and the fenced writer.
+/// A stored record that was skipped at takeover because it could not be decoded.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct UnreadableRecord {
+    /// Store key of the record.
+    pub key: String,
+    /// Mod revision of the record.
+    pub revision: i64,
+    /// The reason why the record could not be decoded.
+    pub why: String,
+}
+
+/// The stored state with which the parts begin a term.
+pub(crate) struct Inheritance<'a> {
+    pub nodes: DashMap<NodeKey, Box<Node>>,
+    pub region_index: RegionIndex,
+    pub fencing: Option<&'a Versioned<FencingRecord>>,
+    pub placements: PlacementTable,
+    pub counter: RegionIdCounter,
+    pub keyspaces: KeyspaceRecords,
+    pub unreadable_records: Vec<UnreadableRecord>,
+}
+
+/// The state of the leader for one term. The replica drops it when it loses leadership.
 pub struct Leader {
-    pub(crate) leadership: Leadership,
-    pub(crate) nodes: NodeTable,
-    pub(crate) writer: TermWriter,
-    pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) metrics: Arc<Metrics>,
-    pub(crate) frontend_serial: AtomicU64,
-    pub(crate) heartbeat_count: AtomicU64,
-    /// Shares equal route attributes between regions.
-    pub(crate) attribute_interner: Mutex<AttributeInterner>,
+    leadership: Arc<Leadership>,
+    writer: Arc<TermWriter>,
+    nodes: Arc<NodeTable>,
+    fencing: Arc<Fencing>,
+    followers: Arc<Followers>,
+    recovery: Arc<Recovery>,
+    pacing: Arc<Pacing>,
+    quarantine: Arc<Quarantine>,
+    routes: Arc<Routes>,
+    keyspaces: Arc<Keyspaces>,
+    leases: Leases,
+    opener: Opener,
+    registrar: Registrar,
+    reports: Reports,
+    clock: Arc<dyn Clock>,
+    metrics: Arc<Metrics>,
+    control: LoopHandle,
     /// Stored records that could not be decoded at takeover and are ignored in this term.
-    pub(crate) unreadable_records: Vec<UnreadableRecord>,
-    pub(crate) keyspaces: Keyspaces,
-    pub(crate) placements: PlacementTable,
-    /// Lock this after a node's entry, never before.
-    pub(crate) quarantine: Mutex<Quarantine>,
-    pub(crate) recovery: Recovery,
-    pub(crate) control: LoopHandle,
+    unreadable_records: Vec<UnreadableRecord>,
 }
 
 impl Leader {
-    /// Returns the term and the leadership lease of this leader.
+    /// Builds the parts from the bottom up, from the state that earlier terms stored.
+    pub(crate) fn new(term: TermHandles, stored: Inheritance<'_>) -> Leader {
+        let nodes = Arc::new(NodeTable::new(&term, stored.nodes, stored.region_index));
+        let fencing = Arc::new(Fencing::new(&term, &nodes, stored.fencing));
+        let followers = Arc::new(Followers::new(&term, &nodes, stored.placements));
+        let recovery = Arc::new(Recovery::new(&term, &nodes));
+        let pacing = Arc::new(Pacing::new(&term, &nodes, &fencing));
+        let quarantine = Arc::new(Quarantine::new(&term, &nodes, &followers));
+        let routes = Arc::new(Routes::new(&term, &nodes, &fencing, &followers, stored.counter));
+        let keyspaces = Arc::new(Keyspaces::new(&term, &nodes, &followers, &routes, stored.keyspaces));
+        Leader {
+            leases: Leases::new(&term, &nodes, &fencing, &recovery),
+            opener: Opener::new(&term, &nodes, &fencing, &recovery, &quarantine),
+            registrar: Registrar::new(&term, &nodes, &fencing, &quarantine, &routes),
+            reports: Reports::new(&term, &nodes, &fencing, &recovery, &pacing, &keyspaces),
+            nodes,
+            fencing,
+            followers,
+            recovery,
+            pacing,
+            quarantine,
+            routes,
+            keyspaces,
+            leadership: term.leadership,
+            writer: term.writer,
+            clock: term.clock,
+            metrics: term.metrics,
+            control: term.control,
+            unreadable_records: stored.unreadable_records,
+        }
+    }
+
+    /// Returns the term and the deadline of the leadership.
     pub fn leadership(&self) -> &Leadership {
         &self.leadership
     }
@@ -57,110 +116,64 @@ impl Leader {
         &self.writer
     }
 
-    /// Returns the term of this leader.
-    pub fn term(&self) -> Term {
-        self.leadership.term
-    }
-
-    /// Returns the id of the installation that this leader belongs to.
-    pub fn installation(&self) -> u64 {
-        self.leadership.installation
-    }
-
-    /// Returns the lease and heartbeat durations that this leader uses.
-    pub fn timing(&self) -> &Timing {
-        &self.leadership.timing
-    }
-
-    /// Returns whether this replica is still the leader at `now`. Check at each use, and do not cache the
-    /// result.
-    pub fn leads(&self, now: BootTime) -> bool {
-        self.leadership.leads(now)
-    }
-
-    /// Returns a future that resolves when this term ends.
-    pub fn ended(&self) -> impl Future<Output = ()> + Send + Sync + 'static {
-        self.leadership.ended()
-    }
-
-    /// Returns the key layout of the metadata store.
-    pub fn keys(&self) -> &Keys {
-        &self.writer.keys
-    }
-
-    /// Scales the heartbeat interval to `nodes`, the number of datanodes that are not lost, and to the leader's lag.
-    pub fn adjust_heartbeat_interval(&self, nodes: usize) {
-        let present = self.nodes.heartbeat_interval();
-        let (timing, is_shedding) = (self.leadership.timing, self.is_shedding());
-        let paced = if is_shedding { pacing::while_shedding(&timing) } else { timing };
-        let interval = pacing::interval(&paced, nodes, present);
-        if interval == present {
-            return;
-        }
-        self.nodes
-            .interval_ms
-            .store(u64::try_from(interval.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
-        self.metrics.heartbeat_interval.set(interval.as_secs_f64());
-        tracing::warn!(
-            term = %self.leadership.term, nodes, full_rate_nodes = self.leadership.timing.full_rate_nodes, from = ?present, to = ?interval,
-            is_shedding,
-            at_its_end = pacing::is_interval_capped(&self.leadership.timing, nodes),
-            "adjusted the heartbeat interval to the number of nodes"
-        );
-    }
-
-    /// Returns whether the leader is overloaded, and skips routine work.
-    pub fn is_shedding(&self) -> bool {
-        self.metrics.lags.is_shedding()
-    }
-
-    /// Returns the time for which nodes should wait for a response before they query the standbys.
-    pub fn response_deadline(&self) -> Duration {
-        let nodes = self.nodes.live_datanodes.load(Ordering::Relaxed);
-        pacing::response_deadline(nodes, self.is_shedding(), self.nodes.heartbeat_interval())
-    }
-
-    /// Ends the term permanently and notifies all heartbeat streams.
-    pub fn end(&self) {
-        self.leadership.closing.store(true, Ordering::Release);
-        self.leadership.lease.end();
-        self.writer.write_behind.close();
-        self.leadership.ended.send_replace(true);
-        self.metrics.leader.set(0);
-    }
-
-    /// Allocates a frontend id. The id contains the term, so it is unique across leaders.
-    pub fn allocate_frontend_id(&self) -> NodeId {
-        let serial = self.frontend_serial.fetch_add(1, Ordering::Relaxed).saturating_add(1);
-        NodeId(
-            (self.leadership.term.0 << FRONTEND_SERIAL_BITS) | (serial & ((1 << FRONTEND_SERIAL_BITS) - 1)),
-        )
-    }
-
-    /// Returns whether [`Leader::allocate_frontend_id`] may have returned `id` in this or an earlier term.
-    pub fn is_issued_frontend_id(&self, id: NodeId) -> bool {
-        let term = id.0 >> FRONTEND_SERIAL_BITS;
-        term >= 1 && term <= self.leadership.term.0 && id.0 & ((1 << FRONTEND_SERIAL_BITS) - 1) != 0
-    }
-
-    /// Counts one answered heartbeat.
-    pub fn count_heartbeat(&self) {
-        self.heartbeat_count.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// Returns the number of heartbeats answered in this term.
-    pub fn heartbeat_count(&self) -> u64 {
-        self.heartbeat_count.load(Ordering::Relaxed)
-    }
-
-    /// Returns a handle to the control loop, which moves regions.
-    pub fn control_loop(&self) -> &LoopHandle {
-        &self.control
-    }
-
     /// Returns the table of all known nodes, connected or not.
     pub fn nodes(&self) -> &NodeTable {
         &self.nodes
+    }
+
+    /// Returns the state of fencing mode.
+    pub fn fencing(&self) -> &Fencing {
+        &self.fencing
+    }
+
+    /// Returns the followers of the regions.
+    pub fn followers(&self) -> &Followers {
+        &self.followers
+    }
+
+    /// Returns the state of the recovery after a restore.
+    pub fn recovery(&self) -> &Recovery {
+        &self.recovery
+    }
+
+    /// Returns the pace of heartbeats and UDP renewals.
+    pub fn pacing(&self) -> &Pacing {
+        &self.pacing
+    }
+
+    /// Returns the regions that are suspected of killing their datanodes.
+    pub fn quarantine(&self) -> &Quarantine {
+        &self.quarantine
+    }
+
+    /// Returns the part that creates, changes and drops routes.
+    pub fn routes(&self) -> &Routes {
+        &self.routes
+    }
+
+    /// Returns the keyspaces.
+    pub fn keyspaces(&self) -> &Keyspaces {
+        &self.keyspaces
+    }
+
+    /// Returns the part that grants region leases.
+    pub fn leases(&self) -> &Leases {
+        &self.leases
+    }
+
+    /// Returns the part that has datanodes open their regions.
+    pub fn opener(&self) -> &Opener {
+        &self.opener
+    }
+
+    /// Returns the part that admits and removes datanodes.
+    pub fn registrar(&self) -> &Registrar {
+        &self.registrar
+    }
+
+    /// Returns the part that records what heartbeats report.
+    pub fn reports(&self) -> &Reports {
+        &self.reports
     }
 
     /// Returns the clock that leases are measured with.
@@ -168,29 +181,85 @@ impl Leader {
         &self.clock
     }
 
-    /// Appends a stats sample to the node's cache, and queues a full batch for an asynchronous write to the
-    /// store. A leader that sheds drops the batch.
-    pub fn persist_stat(&self, node: &NodeKey, process: Incarnation, stat: NodeStat) {
-        let mut entry = self.nodes.entry(*node).or_default();
-        if entry.holder.current() == Some(process) {
-            entry.throughput.record(&stat);
+    /// Returns the replica's metrics.
+    pub fn metrics(&self) -> &Metrics {
+        &self.metrics
+    }
+
+    /// Returns a handle to the control loop, which moves regions.
+    pub fn control_loop(&self) -> &LoopHandle {
+        &self.control
+    }
+
+    /// Waits until all leases of earlier terms have expired, and then removes what those terms have left behind.
+    pub async fn settle_earlier_terms(&self, read_back: BootTime) {
+        if self.writer.wait_for_old_leases(read_back).await {
+            // By now, every frontend of an earlier leader has had time to reconnect.
+            self.reports.remove_lost_frontends();
+            self.writer.settle_earlier_terms().await;
         }
-        match entry.stats.offer(process.epoch, stat) {
-            Verdict::Appended => {}
-            Verdict::Stale { known } => tracing::warn!(
-                term = %self.leadership.term, %node, node_epoch = process.epoch, known,
-                "ignoring stats from an older process of this node"
-            ),
-            Verdict::Flush => {
-                let Some(batch) = entry.stats.drain().filter(|_| !self.is_shedding()) else { return };
-                let value = record::encode_stats(&batch, self.leadership.term);
-                if self.writer.write_behind.offer(self.writer.keys.stats(node), value).is_err() {
-                    entry.stats.restore(batch);
-                }
+    }
+
+    /// Ends the term permanently and notifies all heartbeat streams.
+    pub fn end(&self) {
+        self.leadership.end(|| self.writer.write_behind().close());
+        self.metrics.leader.set(0);
+    }
+
+    /// Returns whether any region has followers, or should have.
+    pub fn wants_followers(&self) -> bool {
+        !self.followers.placements().is_empty()
+            || self.keyspaces.ready_keyspaces().values().any(|it| it.settings.followers > 0)
+    }
+
+    /// Returns the number of followers that a region should have.
+    pub fn wanted_followers(&self, id: RegionId, route: &Region) -> u32 {
+        let wanted = match route.range() {
+            Some(range) => {
+                self.keyspaces.ready_keyspaces().get(&range.keyspace_id()).map(|it| it.settings.followers)
             }
+            None => self.followers.placements().get(id).map(|placement| placement.followers),
+        };
+        wanted.unwrap_or(0).min(MAX_FOLLOWERS)
+    }
+
+    /// Returns the value of `Node.port_probe` for a datanode. docs/design/failover.md lists the values.
+    pub fn port_probe_name(&self, node: &Node) -> &'static str {
+        let evidence = &node.port_evidence;
+        let responds = if node.port == ProbeState::Responsive { Some(true) } else { evidence.responds };
+        match (responds, evidence.after_exit()) {
+            _ if node.write_health.is_port_unreachable() => "unreachable",
+            (_, Some(PortAfterExit::Open)) => "proxied",
+            _ if !self.fencing.is_relied_on_for(&node.storage) => "fencing_off",
+            (None, _) => "unknown",
+            (Some(false), _) => "silent",
+            (Some(true), Some(PortAfterExit::Closed)) => "verified",
+            (Some(true), None) => "responding",
+        }
+    }
+
+    /// Returns the id up to which a region without a route was certainly dropped or merged.
+    pub fn complete_region_id(&self) -> u64 {
+        let last = self.routes.try_last_region_id().unwrap_or(0);
+        if self.recovery.status().is_complete { last } else { 0 }
+    }
+
+    /// Returns the unreadable record of this region's route, if the route could not be decoded.
+    pub fn unreadable_route(&self, region: RegionId) -> Option<&UnreadableRecord> {
+        let key = self.writer.keys().region(region);
+        self.unreadable_records.iter().find(|left_out| left_out.key == key)
+    }
+
+    /// Returns the replica's current health conditions.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn conditions(&self) -> Vec<metasrv_base::conditions::Condition> {
+        self.metrics.found.current(self.clock.now())
+    }
+
+    /// Raises a health condition for each unreadable record.
+    pub fn report_unreadable_records(&self, now: BootTime) {
+        for UnreadableRecord { key, why, .. } in &self.unreadable_records {
+            self.metrics.found.raise(Kind::RecordUnreadable, key, why, now);
         }
     }
 }
-
-/// Number of low bits in a frontend id that hold the serial number. The higher bits hold the term.
-const FRONTEND_SERIAL_BITS: u32 = 24;

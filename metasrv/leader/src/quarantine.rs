@@ -5,28 +5,27 @@
 //! stored with the node's lease record, from which the next leader continues the quarantine.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_base::conditions::Kind;
-use metasrv_base::format::{format_count, format_duration, format_named};
+use metasrv_base::format::{format_duration, format_named};
+use metasrv_base::metrics::Metrics;
 use metasrv_core::follower::FollowerState;
 use metasrv_core::guard::Safeguard;
 use metasrv_core::health_verdict::Contact;
-use metasrv_core::id::{Epoch, NodeId, NodeKey, RegionId, Role};
+use metasrv_core::id::{NodeId, NodeKey, RegionId, Role};
 use metasrv_core::quarantine::{
-    CrashRecord, Crashes, Exposure, FailureRecord, Failures, Observation, PROOF_TIME, Phase, Victim,
+    CrashRecord, Crashes, Exposure, FailureRecord, Failures, Observation, PROOF_TIME, Phase,
 };
-use metasrv_core::time::BootTime;
+use metasrv_core::time::{BootTime, Clock};
 use metasrv_proto::admin::QuarantinedRegion;
 use metasrv_store::schema::event;
+use parking_lot::{Mutex, MutexGuard};
 
-use super::leader::Leader;
-use super::node_state::{Blame, Node, RegionFailure};
-use super::unserved::MAX_OPEN_FAILURES;
-
-/// Maximum number of quarantined regions in one lease record.
-const MAX_SAVED_REGIONS: usize = 64;
+use crate::followers::Followers;
+use crate::nodes::{Blame, MAX_SAVED_REGIONS, Node, NodeTable, crash_failure, describe_crashes};
+use crate::term::{Leadership, TermHandles, TermWriter};
 
 /// Number of a pool's working regions at which counting stops.
 const MAX_COUNTED_SIBLINGS: usize = 1_000;
@@ -37,9 +36,9 @@ const COUNT_INTERVAL: Duration = Duration::from_millis(500);
 /// A follower, or the target of a migration.
 type CopyKey = (RegionId, NodeKey);
 
-/// The regions that are watched or held back in this term.
+/// The crashes and failures of the watched regions.
 #[derive(Default)]
-pub(crate) struct Quarantine {
+pub(crate) struct Suspects {
     writers: Crashes<RegionId>,
     copies: Crashes<CopyKey>,
     failures: Failures,
@@ -61,7 +60,21 @@ pub struct Quarantined {
     pub retry_at: Option<BootTime>,
 }
 
-impl Quarantine {
+impl Quarantined {
+    /// Describes the reason and the next retry.
+    pub fn describe(&self, now: BootTime) -> String {
+        match self.retry_at.map(|at| at.since(now)) {
+            None => format!(
+                "{}. The next retry waits for a second datanode, so that it cannot kill the last one",
+                self.why
+            ),
+            Some(left) if left.is_zero() => format!("{}. It is being retried", self.why),
+            Some(left) => format!("{}. The next retry is in {}", self.why, format_duration(left)),
+        }
+    }
+}
+
+impl Suspects {
     /// Returns whether `node` must not be instructed to open the region now.
     pub(crate) fn delays_open(&self, node: &Node, region: RegionId, now: BootTime) -> bool {
         self.writers.is_waiting(&region)
@@ -89,96 +102,63 @@ impl Quarantine {
     }
 }
 
-/// Counts the working siblings of the suspects, if that is due. A death cannot do so, because it holds a node's entry.
-fn count_working_regions(leader: &Leader, now: BootTime) {
-    let mut state = leader.quarantine.lock();
-    if now < state.count_at {
-        return;
-    }
-    state.count_at = now + COUNT_INTERVAL;
-    let mut working: BTreeMap<u64, usize> = state.writers.suspect_pools(now).map(|pool| (pool, 0)).collect();
-    drop(state);
-    if !working.is_empty() {
-        for entry in leader.nodes.iter().filter(|entry| entry.has_uncounted_death()) {
-            let count = working.get_mut(&entry.as_victim(entry.key()).pool);
-            if let Some(count) = count.filter(|count| **count < MAX_COUNTED_SIBLINGS) {
-                *count += leader.quarantine.lock().working_regions(&entry, now);
-            }
-        }
-    }
-    leader.quarantine.lock().working = working;
+/// The regions that are watched or held back in this term.
+pub struct Quarantine {
+    /// Lock this after a node's entry, never before.
+    state: Mutex<Suspects>,
+    leadership: Arc<Leadership>,
+    writer: Arc<TermWriter>,
+    clock: Arc<dyn Clock>,
+    metrics: Arc<Metrics>,
+    nodes: Arc<NodeTable>,
+    followers: Arc<Followers>,
 }
 
-fn describe_crashes(strikes: u32) -> String {
-    format!("{} died while opening it", format_count(strikes, "datanode"))
-}
-
-fn crash_failure(epoch: Epoch, strikes: u32, level: u32, now: BootTime) -> RegionFailure {
-    let (why, blame) = (
-        format!("the region is quarantined, because {}", describe_crashes(strikes)),
-        Blame::Crashes { strikes, level },
-    );
-    RegionFailure { why, epoch, since: now, last: now, count: MAX_OPEN_FAILURES, given_up_by: None, blame }
-}
-
-impl Node {
-    /// Returns whether [`Leader::record_death`] has work to do if the recorded process is gone.
-    pub fn has_uncounted_death(&self) -> bool {
-        // A new leader does not know which regions a datanode had loaded before it has connected.
-        self.seen_in_term && !self.is_leaving && self.write_health.counted_death != self.holder.current()
-    }
-
-    fn as_victim(&self, key: &NodeKey) -> Victim {
-        let mut victim = Victim::new(*key);
-        victim.process = self.holder.current();
-        victim.pool = BuildHasherDefault::<DefaultHasher>::default().hash_one(self.pool(key));
-        victim
-    }
-
-    pub(super) fn saved_quarantined(&self) -> Vec<QuarantinedRegion> {
-        let saved = |region: &RegionId| match self.failure(*region)? {
-            RegionFailure { epoch, blame: Blame::Crashes { strikes, level: level @ 1.. }, .. } => {
-                Some(QuarantinedRegion {
-                    region_id: region.0,
-                    epoch: epoch.0,
-                    level: *level,
-                    crashes: *strikes,
-                })
-            }
-            _ => None,
-        };
-        self.failures.keys().filter_map(saved).take(MAX_SAVED_REGIONS).collect()
-    }
-
-    /// Restores the failures of a lease record. Any grant of this term makes such a failure obsolete.
-    pub(super) fn load_quarantined(&mut self, saved: &[QuarantinedRegion]) {
-        for it in saved.iter().take(MAX_SAVED_REGIONS).filter(|_| Safeguard::QuarantineIsStored.is_enabled())
-        {
-            self.failures.insert(
-                RegionId(it.region_id),
-                crash_failure(Epoch(it.epoch), it.crashes, it.level, BootTime::ZERO),
-            );
+impl Quarantine {
+    pub(crate) fn new(term: &TermHandles, nodes: &Arc<NodeTable>, followers: &Arc<Followers>) -> Quarantine {
+        Quarantine {
+            state: Mutex::default(),
+            leadership: Arc::clone(&term.leadership),
+            writer: Arc::clone(&term.writer),
+            clock: Arc::clone(&term.clock),
+            metrics: Arc::clone(&term.metrics),
+            nodes: Arc::clone(nodes),
+            followers: Arc::clone(followers),
         }
     }
 
-    /// Returns whether the node's failure of this region is the region's own fault.
-    pub fn is_quarantined(&self, region: RegionId) -> bool {
-        self.failure(region).is_some_and(|failure| failure.blame != Blame::Node)
+    /// Locks the records of the watched regions.
+    pub(crate) fn suspects(&self) -> MutexGuard<'_, Suspects> {
+        self.state.lock()
     }
 
-    /// Returns whether a migration's target has opened its copy of a region. `None` if the node is no such target.
-    fn is_candidate_loaded(&self, region: RegionId) -> Option<bool> {
-        Some(self.watched.get(&region)?.is_some_and(|report| report.held.is_some()))
+    /// Counts the working siblings of the suspects, if that is due. A death cannot do so, because it holds a node's entry.
+    fn count_working_regions(&self, now: BootTime) {
+        let mut state = self.state.lock();
+        if now < state.count_at {
+            return;
+        }
+        state.count_at = now + COUNT_INTERVAL;
+        let mut working: BTreeMap<u64, usize> =
+            state.writers.suspect_pools(now).map(|pool| (pool, 0)).collect();
+        drop(state);
+        if !working.is_empty() {
+            for entry in self.nodes.iter().filter(|entry| entry.has_uncounted_death()) {
+                let count = working.get_mut(&entry.as_victim(entry.key()).pool);
+                if let Some(count) = count.filter(|count| **count < MAX_COUNTED_SIBLINGS) {
+                    *count += self.state.lock().working_regions(&entry, now);
+                }
+            }
+        }
+        self.state.lock().working = working;
     }
-}
 
-impl Leader {
     /// Continues the quarantines that were loaded with the lease records.
-    pub(super) fn inherit_quarantine(&self) {
+    pub(crate) fn inherit_quarantine(&self) {
         let (now, mut affected) = (self.clock.now(), BTreeSet::new());
         for entry in self.nodes.iter() {
             for QuarantinedRegion { region_id, level, crashes, .. } in entry.saved_quarantined() {
-                self.quarantine.lock().writers.inherit(
+                self.state.lock().writers.inherit(
                     RegionId(region_id),
                     entry.as_victim(entry.key()),
                     (crashes, level),
@@ -187,11 +167,11 @@ impl Leader {
                 affected.insert(*entry.key());
             }
         }
-        affected.iter().for_each(|node| self.mark_unserved(node));
+        affected.iter().for_each(|node| self.nodes.mark_unserved(node));
     }
 
     /// Notes the regions whose calls were running when the process with this nonce exited. Call this before
-    /// [`Leader::confirm_exit`].
+    /// [`Registrar::confirm_exit`](crate::Registrar::confirm_exit).
     pub fn note_crash_suspects(&self, node: &NodeKey, nonce: u64, mut suspects: Vec<RegionId>) {
         let is_recorded = |entry: &Node| entry.holder.current().is_some_and(|it| it.nonce == nonce);
         if let Some(mut entry) = self.nodes.get_mut(node).filter(|entry| is_recorded(entry)) {
@@ -227,7 +207,8 @@ impl Leader {
         // A process that names its suspects reports no size. Its other regions count as small.
         victim.bytes = bytes.unwrap_or(0).max(suspects.is_some().into());
         victim.alive_at = node.write_health.disconnected_at;
-        let mut copied: BTreeSet<RegionId> = self.placements.regions_on(key).into_iter().collect();
+        let mut copied: BTreeSet<RegionId> =
+            self.followers.placements().regions_on(key).into_iter().collect();
         copied.extend(node.watched.keys());
         copied.retain(|id| !node.regions.contains_key(id));
         let expose = |id: &RegionId| {
@@ -235,7 +216,7 @@ impl Leader {
                 node.follower_reports().state(*id).is_some_and(|it| it != FollowerState::Loading);
             Exposure::new((*id, *key), is_followed || node.is_candidate_loaded(*id) == Some(true), 0)
         };
-        let mut state = self.quarantine.lock();
+        let mut state = self.state.lock();
         // An unfinished load of a region that an earlier process died with explains the crash.
         if led.iter().any(|it| !it.is_loaded && state.writers.records().contains_key(&it.key)) {
             copied.clear();
@@ -268,25 +249,25 @@ impl Leader {
         writer.into_iter().chain(copy).for_each(|(id, why)| self.announce_quarantine(key, id, &why));
     }
 
-    /// Takes back [`Leader::record_death`] for the nodes whose processes have turned out to be alive.
+    /// Takes back [`Quarantine::record_death`] for the nodes whose processes have turned out to be alive.
     pub fn revoke_deaths(&self, nodes: &[NodeKey]) {
         let take = |key: &NodeKey| Some((*key, self.nodes.get_mut(key)?.write_health.counted_death.take()?));
         let alive: BTreeSet<_> = nodes.iter().filter_map(take).collect();
         if !alive.is_empty() {
-            let mut state = self.quarantine.lock();
+            let mut state = self.state.lock();
             state.writers.revoke_deaths(&alive);
             state.copies.revoke_deaths(&alive);
         }
     }
 
     fn announce_quarantine(&self, node: &NodeKey, region: RegionId, why: &str) {
-        tracing::warn!(term = %self.leadership.term, %node, %region, "region {region} is quarantined, because {why}");
+        tracing::warn!(term = %self.leadership.term(), %node, %region, "region {region} is quarantined, because {why}");
         self.writer.queue_event(event::region_quarantined(node, region, why));
     }
 
     /// Decides whether a region's latest failure is its own or the node's.
-    pub(super) fn assign_blame(&self, (key, node): (&NodeKey, &mut Node), region: RegionId, now: BootTime) {
-        let mut state = self.quarantine.lock();
+    pub(crate) fn assign_blame(&self, (key, node): (&NodeKey, &mut Node), region: RegionId, now: BootTime) {
+        let mut state = self.state.lock();
         let is_final = node.unserved_reason(region).is_some() || state.failures.quarantined(region).is_some();
         // While the storage is down, every region fails everywhere.
         let vitals = &node.write_health.vitals;
@@ -305,21 +286,21 @@ impl Leader {
 
     /// Notes the targets of a failover, where the watched regions will be found.
     pub fn expect_regions(&self, moves: impl Iterator<Item = (RegionId, NodeKey)>) {
-        let mut state = self.quarantine.lock();
+        let mut state = self.state.lock();
         moves.for_each(|(region, to)| state.writers.record_target(&region, to));
     }
 
     /// Stops watching a region that has migrated.
     pub fn record_migration(&self, region: RegionId) {
-        self.quarantine.lock().writers.record_migration(&region);
+        self.state.lock().writers.record_migration(&region);
     }
 
     /// Observes all watched regions. Returns their number, and the regions that their datanodes may open now.
     pub fn advance_quarantine(&self, now: BootTime) -> (usize, Vec<(RegionId, NodeKey)>) {
-        count_working_regions(self, now);
+        self.count_working_regions(now);
         // Observing locks node entries, which must be locked before the quarantine. So it works on a copy.
         let (writers, copies) = {
-            let state = self.quarantine.lock();
+            let state = self.state.lock();
             (state.writers.records().clone(), state.copies.records().clone())
         };
         if writers.is_empty() && copies.is_empty() {
@@ -330,7 +311,7 @@ impl Leader {
         let copies: Vec<_> =
             copies.iter().map(|(key, record)| (*key, self.observe_copy(*key, record, now))).collect();
         let (admitted, waiting) = {
-            let mut state = self.quarantine.lock();
+            let mut state = self.state.lock();
             state.copies.advance(&copies, now);
             let admitted = state.writers.advance(&writers, now);
             let waiting = state.writers.records().iter().filter(|(_, record)| record.is_waiting());
@@ -354,7 +335,7 @@ impl Leader {
             entry.failures.insert(region, crash_failure(epoch, record.strikes, record.level, now));
             entry.lease_due_at = BootTime::ZERO;
             drop(entry);
-            self.mark_unserved(&record.node);
+            self.nodes.mark_unserved(&record.node);
         }
     }
 
@@ -366,12 +347,12 @@ impl Leader {
         // A process that reports an error has survived the attempt.
         if !record.is_waiting()
             && entry.failure(region).is_some()
-            && self.contact(&entry, now) == Contact::Heard
+            && self.nodes.contact(&entry, now) == Contact::Heard
         {
             return None;
         }
         let (key, loaded_at) = (*entry.key(), entry.regions.granted_at(&region));
-        let is_up = self.contact(&entry, now) == Contact::Heard;
+        let is_up = self.nodes.contact(&entry, now) == Contact::Heard;
         drop(entry);
         Some(Observation::new(key, loaded_at, is_up, self.has_backup(&key, record, now)))
     }
@@ -386,11 +367,11 @@ impl Leader {
         let state = entry.follower_reports().state(region);
         // The record of a migration's target must outlast the pause until the next attempt.
         if state == Some(FollowerState::Failed)
-            || (record.strikes == 0 && !self.placements.lists(region, &key))
+            || (record.strikes == 0 && !self.followers.placements().lists(region, &key))
         {
             return None;
         }
-        let is_up = self.contact(&entry, now) == Contact::Heard;
+        let is_up = self.nodes.contact(&entry, now) == Contact::Heard;
         let silence = entry.heartbeats.map(|it| it.silence(&self.nodes.silence_clock(), now));
         let is_loaded = is_up && state == Some(FollowerState::Warm);
         Some(Observation::new(key, silence.filter(|_| is_loaded).map(|it| now.before(it)), is_up, true))
@@ -402,14 +383,16 @@ impl Leader {
         if !matches!(record.phase, Phase::Held { until } if now >= until) {
             return false;
         }
-        let Some(node) = self.nodes.get(host).filter(|it| self.contact(it, now) == Contact::Heard) else {
+        let Some(node) = self.nodes.get(host).filter(|it| self.nodes.contact(it, now) == Contact::Heard)
+        else {
             return false;
         };
         let (pool, history) = (node.pool(host), &node.balance_history);
         // A replacement can join up to a lease before the leader notices the death.
-        let was_restarted = history.joined_at >= Some(record.died_at.before(self.timing().region_lease))
+        let was_restarted = history.joined_at
+            >= Some(record.died_at.before(self.leadership.timing().region_lease))
             || (*host == record.victim && history.uptime.started_at() >= Some(record.died_at));
-        if was_restarted || self.leased_count(&node, now) == 0 {
+        if was_restarted || self.nodes.leased_count(&node, now) == 0 {
             return true;
         }
         drop(node);
@@ -419,14 +402,14 @@ impl Leader {
                 .filter(|it| it.key().role == Role::Datanode && it.key() != host && it.pool(it.key()) == pool)
         };
         // A new leader has seen no restart. It infers one if no datanode is missing.
-        peers().any(|peer| self.contact(&peer, now) == Contact::Heard)
+        peers().any(|peer| self.nodes.contact(&peer, now) == Contact::Heard)
             || (record.is_inherited && peers().next().is_none())
     }
 
     /// Returns whether a datanode may be instructed to follow a region.
     pub fn may_follow(&self, node: &NodeKey, region: RegionId) -> bool {
         let is_loaded = self.nodes.get(node).is_some_and(|it| it.follower_reports().state(region).is_some());
-        let state = self.quarantine.lock();
+        let state = self.state.lock();
         let is_unproven =
             state.writers.records().contains_key(&region) && Safeguard::CopiesWaitForWriter.is_enabled();
         is_loaded || !(is_unproven || state.copies.is_waiting(&(region, *node)))
@@ -434,13 +417,13 @@ impl Leader {
 
     /// Returns whether a datanode has died too often while it loaded a copy of this region.
     pub fn is_copy_quarantined(&self, node: &NodeKey, region: RegionId) -> bool {
-        self.quarantine.lock().copies.is_waiting(&(region, *node))
+        self.state.lock().copies.is_waiting(&(region, *node))
     }
 
     /// Returns the regions that automatic moves leave alone: those with a quarantined copy, and those that are open
     /// with a strike, which a move would clear.
     pub fn suspect_regions(&self) -> Vec<RegionId> {
-        let state = self.quarantine.lock();
+        let state = self.state.lock();
         let copied = state.copies.records().iter().filter(|(_, it)| it.is_waiting()).map(|((id, _), _)| *id);
         let unproven = state.writers.records().iter().filter(|(_, it)| it.strikes > 0 && !it.is_waiting());
         copied.chain(unproven.map(|(id, _)| *id)).collect()
@@ -448,7 +431,7 @@ impl Leader {
 
     /// Returns the number of processes that a region may have killed, and whether it has just been cleared of some.
     pub fn strikes(&self, region: RegionId) -> (u32, bool) {
-        let writers = &self.quarantine.lock().writers;
+        let writers = &self.state.lock().writers;
         (
             writers.records().get(&region).map_or(0, |it| it.strikes),
             writers.may_relapse(&region, self.clock.now()),
@@ -457,18 +440,18 @@ impl Leader {
 
     /// Returns whether the quarantine lets a region leave its live datanode now.
     pub fn may_fail_over(&self, region: RegionId, now: BootTime) -> bool {
-        let state = self.quarantine.lock();
+        let state = self.state.lock();
         !state.writers.is_waiting(&region) && !state.failures.is_backing_off(region, now)
     }
 
     /// Returns the failures of a region that has failed on several datanodes.
     pub fn quarantined_failures(&self, region: RegionId) -> Option<FailureRecord> {
-        self.quarantine.lock().failures.quarantined(region).cloned()
+        self.state.lock().failures.quarantined(region).cloned()
     }
 
     /// Describes the quarantine of a region of this datanode, if there is one.
     pub fn quarantined(&self, node: &Node, region: RegionId, now: BootTime) -> Option<Quarantined> {
-        let state = self.quarantine.lock();
+        let state = self.state.lock();
         if let Some(record) =
             state.writers.records().get(&region).filter(|it| it.is_waiting() || it.level > 0)
         {
@@ -495,7 +478,7 @@ impl Leader {
     pub fn retry_region(&self, node: &NodeKey, region: RegionId) -> bool {
         let Some(mut entry) = self.nodes.get_mut(node) else { return false };
         entry.openings.reset();
-        let mut state = self.quarantine.lock();
+        let mut state = self.state.lock();
         let copies: Vec<CopyKey> = state.copies_of(region).map(|(key, _)| *key).collect();
         let has_copy = copies.iter().fold(false, |any, key| state.copies.retry(key) | any);
         has_copy
@@ -503,9 +486,9 @@ impl Leader {
             | (state.failures.retry(region) && entry.failure(region).is_some())
     }
 
-    /// Forgets old failures, and reports the quarantined copies. Call [`Leader::report_quarantined`] afterwards.
-    pub(super) fn review_quarantine(&self, now: BootTime) {
-        let mut state = self.quarantine.lock();
+    /// Forgets old failures, and reports the quarantined copies. Call [`Quarantine::report_quarantined`] afterwards.
+    pub(crate) fn review_quarantine(&self, now: BootTime) {
+        let mut state = self.state.lock();
         state.failures.expire(now);
         let is_held = |id: RegionId| {
             state.writers.is_waiting(&id)
@@ -531,37 +514,23 @@ impl Leader {
         for (region, node) in copies {
             state.reported.insert(region);
             let what = format!("datanode {} keeps dying while it loads a copy of the region", node.id);
-            self.raise_condition(Kind::RegionQuarantined, &format!("region {region}"), &what, now);
+            self.metrics.found.raise(Kind::RegionQuarantined, &format!("region {region}"), &what, now);
         }
     }
 
     /// Raises a condition for each quarantined region of a datanode.
-    pub(super) fn report_quarantined(&self, node: &Node, now: BootTime) {
+    pub(crate) fn report_quarantined(&self, node: &Node, now: BootTime) {
         for region in
             node.failures.keys().copied().filter(|id| node.is_quarantined(*id)).take(MAX_SAVED_REGIONS)
         {
             let Some(quarantined) = self.quarantined(node, region, now) else { continue };
-            self.quarantine.lock().reported.insert(region);
-            self.raise_condition(
+            self.state.lock().reported.insert(region);
+            self.metrics.found.raise(
                 Kind::RegionQuarantined,
                 &format!("region {region}"),
                 &quarantined.describe(now),
                 now,
             );
-        }
-    }
-}
-
-impl Quarantined {
-    /// Describes the reason and the next retry.
-    pub fn describe(&self, now: BootTime) -> String {
-        match self.retry_at.map(|at| at.since(now)) {
-            None => format!(
-                "{}. The next retry waits for a second datanode, so that it cannot kill the last one",
-                self.why
-            ),
-            Some(left) if left.is_zero() => format!("{}. It is being retried", self.why),
-            Some(left) => format!("{}. The next retry is in {}", self.why, format_duration(left)),
         }
     }
 }

@@ -1,29 +1,79 @@
-//! The leader's access to the state of a recovery after a restore: the stored recovery record, and the
+//! The state of a recovery after a restore: the stored recovery record, and the
 //! regions that are on hold.
 //!
-//! The recovery itself runs in `monitors/recovery.rs`.
+//! The recovery itself runs in `metasrv/control/src/monitors/recovery.rs`.
 
-use std::sync::atomic::Ordering;
+mod storage_changes;
 
-use metasrv_core::id::Term;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use metasrv_base::metrics::Metrics;
+use metasrv_core::id::{Epoch, RegionId};
 use metasrv_proto::admin::{RecoveryRecord, StoredEvent};
 use metasrv_store::schema::record::{self, Versioned};
 use metasrv_store::store::fenced::{CommitError, Write};
 use metasrv_store::store::{Change, StoreError};
-use parking_lot::MutexGuard;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::mpsc;
 
-use super::leader::Leader;
-use super::recovery_status::RecoveryStatus;
+use crate::channels::{LoopHandle, RegistrarRequest};
+use crate::nodes::NodeTable;
+use crate::term::{Leadership, TermHandles, TermWriter};
 
-impl Leader {
+/// The result of the last comparison of the restored routes with the datanodes' storage.
+#[derive(Default)]
+pub struct RecoveryStatus {
+    /// Regions that wait for an operator, each with the reason.
+    pub held: BTreeMap<RegionId, String>,
+    /// The reason why the last comparison did not finish. Empty if it finished.
+    pub error: String,
+    /// The warnings in the stored recovery record.
+    pub warnings: Vec<String>,
+    /// What the stored plan of a recovery is waiting for. `None` if there is no plan.
+    pub pending: Option<String>,
+    /// Whether the store is known never to have been restored or recovered.
+    pub is_complete: bool,
+    /// Regions whose storage lacks the state that they have served, each with the datanode's error.
+    pub behind: BTreeMap<RegionId, String>,
+    /// Regions of keyspaces that have this higher epoch in their storage or on their datanode.
+    pub ahead: BTreeMap<RegionId, Epoch>,
+    /// Whether the recovery has new work, so that its next round must start now.
+    pub is_round_wanted: bool,
+}
+
+/// The recovery record, and the status of the recovery in this term.
+pub struct Recovery {
+    status: Mutex<RecoveryStatus>,
+    leadership: Arc<Leadership>,
+    writer: Arc<TermWriter>,
+    metrics: Arc<Metrics>,
+    control: LoopHandle,
+    registrar: mpsc::Sender<RegistrarRequest>,
+    nodes: Arc<NodeTable>,
+}
+
+impl Recovery {
+    pub(crate) fn new(term: &TermHandles, nodes: &Arc<NodeTable>) -> Recovery {
+        Recovery {
+            status: Mutex::default(),
+            leadership: Arc::clone(&term.leadership),
+            writer: Arc::clone(&term.writer),
+            metrics: Arc::clone(&term.metrics),
+            control: term.control.clone(),
+            registrar: term.registrar.clone(),
+            nodes: Arc::clone(nodes),
+        }
+    }
+
     /// Locks the recovery status. Do not access the node table while the guard is held.
-    pub fn recovery(&self) -> MutexGuard<'_, RecoveryStatus> {
-        self.recovery.0.lock()
+    pub fn status(&self) -> MutexGuard<'_, RecoveryStatus> {
+        self.status.lock()
     }
 
     /// Reads the record that a restore leaves. An unreadable record counts as an empty one.
     pub async fn read_recovery(&self) -> Result<Option<Versioned<RecoveryRecord>>, StoreError> {
-        let stored = self.writer.fenced.reader().get(&self.writer.keys.recovery()).await?;
+        let stored = self.writer.reader().get(&self.writer.keys().recovery()).await?;
         Ok(stored.map(|stored| Versioned {
             value: record::decode(&stored).unwrap_or_default(),
             revision: stored.mod_revision,
@@ -37,31 +87,13 @@ impl Leader {
         value: RecoveryRecord,
         events: Vec<StoredEvent>,
     ) -> Result<(), CommitError> {
-        let change = Change::Put { key: self.writer.keys.recovery(), value: record::encode(&value) };
+        let change = Change::Put { key: self.writer.keys().recovery(), value: record::encode(&value) };
         let mut writes = vec![Write { change, expected_mod_revision: known.revision }];
         writes.extend(self.writer.timeline_entry(events));
         *known = Versioned { revision: self.writer.commit(writes).await?, value };
-        let mut status = self.recovery();
+        let mut status = self.status();
         status.warnings.clone_from(&known.value.warnings);
         status.is_complete = false;
         Ok(())
-    }
-
-    /// Returns the id up to which a region without a route was certainly dropped or merged.
-    pub fn complete_region_id(&self) -> u64 {
-        let last = self.writer.metadata.try_lock().map_or(0, |sequence| sequence.last);
-        if self.recovery().is_complete { last } else { 0 }
-    }
-
-    /// Returns the last region id that was allocated.
-    pub async fn last_region_id(&self) -> u64 {
-        self.writer.metadata.lock().await.last
-    }
-
-    /// Ends the term, because the store has returned to another installation whose terms continue above `term`.
-    pub fn yield_to(&self, term: Term) {
-        self.leadership.stop_granting();
-        self.writer.higher_terms.reported.fetch_max(term.0, Ordering::AcqRel);
-        self.writer.higher_terms.raised.notify_one();
     }
 }

@@ -6,65 +6,49 @@
 //! epochs, and only after its predecessor's leases have expired (`metasrv_core::incarnation` decides when).
 //!
 //! Most events are written in the transaction that they describe
-//! ([`TermWriter::timeline_entry`](super::TermWriter::timeline_entry)). Observations, such as the exit of a
+//! ([`TermWriter::timeline_entry`](TermWriter::timeline_entry)). Observations, such as the exit of a
 //! process, have no such transaction. They are queued, and the control loop writes them within one or two
 //! iterations. They are lost if the term ends first, so no decision depends on them.
 
+mod admission;
+mod duplicate_node;
+mod removal;
 mod storage_copies;
+mod storage_index;
 
 use std::sync::Arc;
 
 use futures_util::StreamExt as _;
+use metasrv_base::metrics::Metrics;
 use metasrv_core::failover::{ExitProof, Proof};
 use metasrv_core::grant::Reported;
 use metasrv_core::guard::Rule;
 use metasrv_core::guard::switch::holds;
 use metasrv_core::id::{Epoch, Incarnation, NodeKey, RegionId};
-use metasrv_proto::admin::{DirectoryLock, NodeRecord, RouteRecord, StoredEvent};
-use metasrv_store::schema::region::{Region, served_to_proto};
+use metasrv_core::incarnation::Holder;
+use metasrv_core::time::Clock;
+use metasrv_proto::admin::{DirectoryLock, NodeRecord, StoredEvent};
+use metasrv_store::schema::region::Region;
 use metasrv_store::schema::{event, record};
-use metasrv_store::store::Change;
 use metasrv_store::store::fenced::{CommitError, Write};
+use metasrv_store::store::{Change, Record};
 use tokio::sync::{mpsc, oneshot};
 
-use super::fencing::PastLeaseTracker;
-use super::leader::Leader;
-use super::node_state::{Node, ProbeState};
-use super::node_table::NodeTable;
-use super::registrar_request::RegistrarRequest;
-
+use crate::channels::{LoopHandle, RegistrarRequest};
+use crate::fencing::Fencing;
+use crate::nodes::{Node, NodeTable, PastLeaseTracker, ProbeState};
+use crate::quarantine::Quarantine;
+use crate::routes::Routes;
+use crate::term::{Leadership, TermHandles, TermWriter};
 use storage_copies::NewProcess;
-pub(crate) use storage_copies::original_storage;
+
+pub use admission::{ExitNotStored, Handshake, ProcessStatus};
+pub(crate) use storage_index::StorageIndex;
 
 /// Maximum number of nodes whose epochs are raised concurrently. Their transactions touch different routes,
 /// so etcd can run them in parallel. Done serially, a restart of 10,000 nodes would take 20 s. A higher limit
 /// would delay all other writes.
 const MAX_CONCURRENT_RAISES: usize = 16;
-
-/// Processes registrar requests until the term ends. Nodes without regions are recorded in batches, up to the
-/// transaction size limit.
-pub async fn run(leader: Arc<Leader>, mut requests: mpsc::Receiver<RegistrarRequest>) {
-    loop {
-        let mut batch = Vec::new();
-        tokio::select! {
-            biased;
-            () = leader.ended() => return,
-            received = requests.recv_many(&mut batch, leader.writer.fenced.max_changes()) => if received == 0 { return },
-        }
-        let nodes: Vec<NodeKey> = batch.iter().filter_map(RegistrarRequest::node).collect();
-        let _serial = leader.writer.metadata.lock().await;
-        if let Err(error) = leader.process_requests(batch).await {
-            tracing::warn!(term = %leader.leadership.term, %error, "failed to record new node processes; retrying at their next heartbeat");
-        }
-        for node in nodes {
-            if let Some(mut entry) = leader.nodes.get_mut(&node) {
-                entry.recording = false;
-            }
-        }
-        // Procedures send no instructions to a node while it is being recorded, so wake them now.
-        leader.control.wake_procedures();
-    }
-}
 
 /// A process to be recorded.
 struct PendingProcess {
@@ -79,14 +63,52 @@ struct PendingProcess {
 }
 
 /// A route to be written with a higher epoch.
-pub(super) struct EpochRaise {
+pub(crate) struct EpochRaise {
     region: RegionId,
     epoch: Epoch,
 }
 
-impl NodeTable {
+/// Admits the processes of datanodes, records their exits, and removes datanodes.
+pub struct Registrar {
+    /// The queue of the task that makes the writes.
+    requests: mpsc::Sender<RegistrarRequest>,
+    storages: StorageIndex,
+    leadership: Arc<Leadership>,
+    writer: Arc<TermWriter>,
+    clock: Arc<dyn Clock>,
+    metrics: Arc<Metrics>,
+    control: LoopHandle,
+    nodes: Arc<NodeTable>,
+    fencing: Arc<Fencing>,
+    quarantine: Arc<Quarantine>,
+    routes: Arc<Routes>,
+}
+
+impl Registrar {
+    pub(crate) fn new(
+        term: &TermHandles,
+        nodes: &Arc<NodeTable>,
+        fencing: &Arc<Fencing>,
+        quarantine: &Arc<Quarantine>,
+        routes: &Arc<Routes>,
+    ) -> Registrar {
+        Registrar {
+            requests: term.registrar.clone(),
+            storages: StorageIndex::default(),
+            leadership: Arc::clone(&term.leadership),
+            writer: Arc::clone(&term.writer),
+            clock: Arc::clone(&term.clock),
+            metrics: Arc::clone(&term.metrics),
+            control: term.control.clone(),
+            nodes: Arc::clone(nodes),
+            fencing: Arc::clone(fencing),
+            quarantine: Arc::clone(quarantine),
+            routes: Arc::clone(routes),
+        }
+    }
+
     /// Returns the epoch raises needed before a restarted process takes over: each region's epoch plus one.
-    pub(super) fn raises_for_successor(&self, node: &NodeKey) -> Vec<EpochRaise> {
+    fn raises_for_successor(&self, node: &NodeKey) -> Vec<EpochRaise> {
         let Some(entry) = self.nodes.get(node) else { return Vec::new() };
         // With this safety rule disabled, every process is treated as the node's first.
         let is_first = entry.holder.current().is_none();
@@ -100,16 +122,44 @@ impl NodeTable {
             .collect()
     }
 
-    pub(super) fn raises_above(&self, node: &NodeKey, held: &[Reported]) -> Vec<EpochRaise> {
+    fn raises_above(&self, node: &NodeKey, held: &[Reported]) -> Vec<EpochRaise> {
         let Some(entry) = self.nodes.get(node) else { return Vec::new() };
         held.iter()
             .filter(|held| entry.regions.get(&held.region).is_some_and(|region| region.epoch < held.epoch))
             .map(|held| EpochRaise { region: held.region, epoch: held.epoch.next() })
             .collect()
     }
-}
 
-impl Leader {
+    /// Processes registrar requests until the term ends. Nodes without regions are recorded in batches, up to the
+    /// transaction size limit.
+    pub(crate) async fn run(&self, mut requests: mpsc::Receiver<RegistrarRequest>) {
+        loop {
+            let mut batch = Vec::new();
+            tokio::select! {
+                biased;
+                () = self.leadership.ended() => return,
+                received = requests.recv_many(&mut batch, self.writer.batch_size() + 1) => if received == 0 { return },
+            }
+            let nodes: Vec<NodeKey> = batch.iter().filter_map(RegistrarRequest::node).collect();
+            let _serial = self.routes.lock().await;
+            if let Err(error) = self.process_requests(batch).await {
+                tracing::warn!(term = %self.leadership.term(), %error, "failed to record new node processes; retrying at their next heartbeat");
+            }
+            for node in nodes {
+                if let Some(mut entry) = self.nodes.get_mut(&node) {
+                    entry.recording = false;
+                }
+            }
+            // Procedures send no instructions to a node while it is being recorded, so wake them now.
+            self.control.wake_procedures();
+        }
+    }
+
+    /// Indexes the storage of a datanode that an earlier term has recorded.
+    pub(crate) fn index_storage(&self, key: &NodeKey, node: &Node) {
+        self.storages.update(key, node);
+    }
+
     async fn process_requests(&self, batch: Vec<RegistrarRequest>) -> Result<(), CommitError> {
         let (mut records, mut restarted) = (Vec::new(), Vec::new());
         let mut result = Ok(());
@@ -127,7 +177,7 @@ impl Leader {
                     result = result.and(recorded);
                 }
                 RegistrarRequest::RaiseAbove { node, held } => {
-                    let raises = self.nodes.raises_above(&node, &held);
+                    let raises = self.raises_above(&node, &held);
                     let why = "the datanode reported higher epochs";
                     result = result.and(self.raise_epochs(&node, &raises, None, why).await);
                 }
@@ -135,11 +185,11 @@ impl Leader {
                     result = result.and(self.rename_storage(&node, process, storage).await);
                 }
                 RegistrarRequest::Exempt { storage, done } => {
-                    result = result.and(self.exempt(storage).await);
+                    result = result.and(self.fencing.exempt(storage).await);
                     drop(done);
                 }
                 RegistrarRequest::EndExemption(storage) => {
-                    result = result.and(self.end_exemption(storage).await)
+                    result = result.and(self.fencing.end_exemption(storage).await)
                 }
                 RegistrarRequest::Record { node, process, addr, lock, storage, instance, location, done } => {
                     // Copy detection considers only recorded processes. Defer a process whose storage may be
@@ -181,7 +231,7 @@ impl Leader {
         &self,
         recording: PendingProcess,
     ) -> Result<PendingProcess, CommitError> {
-        let raises = self.nodes.raises_for_successor(&recording.node);
+        let raises = self.raises_for_successor(&recording.node);
         let why = "the datanode restarted";
         self.raise_epochs(&recording.node, &raises, Some(&recording.storage), why).await?;
         Ok(recording)
@@ -205,15 +255,15 @@ impl Leader {
                 for raise in chunk {
                     let Some(region) = entry.regions.get(&raise.region) else { continue };
                     let on = storage.unwrap_or(&entry.storage);
-                    let region = region.with_attributes(self.route_attributes(
+                    let region = region.with_attributes(self.routes.route_attributes(
                         &entry,
                         (raise.region, raise.epoch),
                         on,
                     ));
-                    let route = self.route_record(node, raise.epoch, &region);
+                    let route = self.routes.route_record(node, raise.epoch, &region);
                     writes.push(Write {
                         change: Change::Put {
-                            key: self.writer.keys.region(raise.region),
+                            key: self.writer.keys().region(raise.region),
                             value: record::encode_route(&route),
                         },
                         expected_mod_revision: region.revision,
@@ -233,7 +283,7 @@ impl Leader {
                 Err(error) => {
                     if let CommitError::Conflict { found } = &error {
                         let regions = changed.iter().map(|(region, ..)| *region);
-                        self.reconcile_routes(node, regions.zip(found.iter().map(Option::as_ref)));
+                        self.routes.reconcile_routes(node, regions.zip(found.iter().map(Option::as_ref)));
                     }
                     return Err(error);
                 }
@@ -254,7 +304,7 @@ impl Leader {
             }
             // Send the new epochs with the next heartbeat response.
             entry.openings.reset();
-            tracing::info!(term = %self.leadership.term, %node, regions = chunk.len(), why, "epochs raised");
+            tracing::info!(term = %self.leadership.term(), %node, regions = chunk.len(), why, "epochs raised");
         }
         Ok(())
     }
@@ -268,7 +318,7 @@ impl Leader {
             node_epoch: process.epoch,
             incarnation_nonce: process.nonce,
             addr: addr.clone(),
-            term: self.leadership.term.0,
+            term: self.leadership.term().0,
             directory_lock: lock.clone(),
             ended: String::new(),
             storage: storage.to_string(),
@@ -288,7 +338,7 @@ impl Leader {
             .iter()
             .zip(&stored)
             .map(|(PendingProcess { node, .. }, stored)| Write {
-                change: Change::Put { key: self.writer.keys.node(node), value: record::encode(stored) },
+                change: Change::Put { key: self.writer.keys().node(node), value: record::encode(stored) },
                 expected_mod_revision: self.nodes.get(node).map_or(0, |entry| entry.record_revision),
             })
             .collect();
@@ -309,7 +359,7 @@ impl Leader {
             self.clear_copy_warning(&node, &storage);
             let mut entry = self.nodes.entry(node).or_default();
             if entry.storage_info.former.is_some() {
-                self.clear_storage_warning(&node);
+                self.nodes.clear_storage_warning(&node);
             }
             entry.load_locations(&stored);
             let cause_id = entry.lost_event.take().unwrap_or_default();
@@ -339,18 +389,18 @@ impl Leader {
             if entry.storage != storage {
                 entry.storage = storage;
             }
-            self.nodes.storages.update(&node, &entry);
+            self.storages.update(&node, &entry);
             entry.refresh_missing_data();
             let without_data = entry.without_data.len();
             drop(entry);
-            tracing::info!(term = %self.leadership.term, %node, node_epoch = process.epoch, addr, "process recorded");
+            tracing::info!(term = %self.leadership.term(), %node, node_epoch = process.epoch, addr, "process recorded");
             if without_data > 0 {
                 tracing::error!(
-                    term = %self.leadership.term, %node, regions = without_data,
+                    term = %self.leadership.term(), %node, regions = without_data,
                     "a datanode restarted with a different storage; its regions wait for a datanode that \
                      has their data"
                 );
-                self.mark_unserved(&node);
+                self.nodes.mark_unserved(&node);
             }
             // The receiver is gone if the heartbeat stream has ended.
             let _ = done.send(());
@@ -418,7 +468,7 @@ impl Leader {
         })?;
         if let Some(mut entry) = self.nodes.get_mut(node) {
             (entry.record_revision, entry.storage) = (revision, storage);
-            self.nodes.storages.update(node, &entry);
+            self.storages.update(node, &entry);
             entry.refresh_missing_data();
         }
         Ok(())
@@ -432,7 +482,7 @@ impl Leader {
             node_epoch: process.epoch,
             incarnation_nonce: process.nonce,
             addr: entry.addr.clone(),
-            term: self.leadership.term.0,
+            term: self.leadership.term().0,
             directory_lock: entry.directory_lock.as_deref().cloned(),
             ended: String::new(),
             storage: entry.storage.to_string(),
@@ -445,38 +495,23 @@ impl Leader {
 
     fn node_write(&self, node: &NodeKey, entry: &Node, record: &NodeRecord) -> Write {
         Write {
-            change: Change::Put { key: self.writer.keys.node(node), value: record::encode(record) },
+            change: Change::Put { key: self.writer.keys().node(node), value: record::encode(record) },
             expected_mod_revision: entry.record_revision,
         }
     }
 
-    /// Builds the route record that assigns a region to `node` under `epoch`.
-    pub(super) fn route_record(&self, node: &NodeKey, epoch: Epoch, region: &Region) -> RouteRecord {
-        RouteRecord {
-            cluster_id: node.cluster.0,
-            node_id: node.id.0,
-            epoch: epoch.0,
-            term: self.leadership.term.0,
-            created_at_ms: region.created_at_ms,
-            reason: region.attributes.reason.clone(),
-            group: region.group().map(|group| (**group).to_owned()).unwrap_or_default(),
-            storage: region.attributes.storage.as_deref().unwrap_or_default().to_owned(),
-            loss_accepted_epoch: region.attributes.loss_accepted.0,
-            range: region.range().map(|range| range.unpack()),
-            takes_over: region.attributes.takes_over.as_deref().cloned(),
-            bound_is_kept: region.attributes.bound_is_kept,
-            restored_epoch: region.attributes.restored.0,
-            pinned: region.attributes.pinned,
-            served: region.attributes.served.map(served_to_proto),
-            source_served: region.attributes.source_served().map(served_to_proto),
+    /// Adopts the stored record of a node after a write to it has conflicted. `None` means that it was deleted.
+    pub fn reconcile_node(&self, node: &NodeKey, found: Option<&Record>) {
+        let revision = found.map_or(0, |found| found.mod_revision);
+        let mut entry = self.nodes.entry(*node).or_default();
+        if entry.record_revision == revision {
+            return;
         }
-    }
-}
-
-impl Leader {
-    /// Queues an event and wakes the control loop, which writes it to the history.
-    pub fn record_event(&self, event: StoredEvent) {
-        self.writer.queue_event(event);
-        self.control.wake();
+        tracing::error!(term = %self.leadership.term(), %node, "a node record was changed in the store by another writer");
+        entry.record_revision = revision;
+        if let Some(Ok(record)) = found.map(record::decode::<NodeRecord>) {
+            entry.holder =
+                Holder::recorded(Incarnation { epoch: record.node_epoch, nonce: record.incarnation_nonce });
+        }
     }
 }

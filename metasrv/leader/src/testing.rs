@@ -15,8 +15,8 @@ use metasrv_store::schema::record::{decode, encode};
 use metasrv_store::store::memory::MemoryStore;
 use metasrv_store::store::{Change, Outcome, Store, Txn};
 
-use crate::heartbeat::{Handshake, ProcessStatus};
 use crate::leader::Leader;
+use crate::registrar::{Handshake, ProcessStatus};
 use crate::takeover::{Candidate, PreparedTerm, TakeoverError, take_over};
 
 /// Time that [`identify`] waits for the store.
@@ -68,7 +68,7 @@ pub fn process(epoch: u64) -> Incarnation {
 
 /// Sends the handshake of process `epoch` of datanode `id`.
 pub async fn identify(leader: &Leader, id: u64, epoch: u64) -> ProcessStatus {
-    leader.identify(&node(id), process(epoch), "127.0.0.1:1", Handshake::default(), TIMEOUT).await
+    leader.registrar().identify(&node(id), process(epoch), "127.0.0.1:1", Handshake::default(), TIMEOUT).await
 }
 
 /// Stores routes to node `id`, as if an earlier leader had written them.

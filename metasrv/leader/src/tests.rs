@@ -43,17 +43,20 @@ async fn a_process_is_recorded_before_it_is_granted_anything() {
     routes(&store, 1, 1..4).await;
     let (leader, _tasks) = lead(&store).await;
     assert!(
-        leader.grant(&node(1), process(7), reported(1..4, 3)).is_none(),
+        leader.leases().grant(&node(1), process(7), reported(1..4, 3)).is_none(),
         "granted before it was recorded"
     );
     assert_eq!(identify(&leader, 1, 7).await, ProcessStatus::Current);
     let record: NodeRecord = stored(&store, keys().node(&node(1))).await;
     assert_eq!((record.node_epoch, record.incarnation_nonce), (7, 7));
-    let granted = leader.grant(&node(1), process(7), reported(1..4, 3)).unwrap();
+    let granted = leader.leases().grant(&node(1), process(7), reported(1..4, 3)).unwrap();
     assert_eq!(granted.renewed, reported(1..4, 3));
-    assert!(leader.grant(&node(1), process(8), reported(1..4, 3)).is_none(), "another process");
+    assert!(leader.leases().grant(&node(1), process(8), reported(1..4, 3)).is_none(), "another process");
     leader.leadership().stop_granting();
-    assert!(leader.grant(&node(1), process(7), reported(1..4, 3)).is_none(), "granted after it had stopped");
+    assert!(
+        leader.leases().grant(&node(1), process(7), reported(1..4, 3)).is_none(),
+        "granted after it had stopped"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -62,20 +65,23 @@ async fn a_successor_waits_for_the_lease_and_gets_raised_epochs() {
     routes(&store, 1, 1..301).await;
     let (leader, _tasks) = lead(&store).await;
     assert_eq!(identify(&leader, 1, 7).await, ProcessStatus::Current);
-    assert!(leader.grant(&node(1), process(7), reported(1..301, 3)).is_some());
+    assert!(leader.leases().grant(&node(1), process(7), reported(1..301, 3)).is_some());
     let granted_at = leader.clock().now();
     assert_eq!(identify(&leader, 1, 8).await, ProcessStatus::Waiting);
-    assert!(leader.grant(&node(1), process(7), reported(1..301, 3)).is_none(), "the predecessor is done");
+    assert!(
+        leader.leases().grant(&node(1), process(7), reported(1..301, 3)).is_none(),
+        "the predecessor is done"
+    );
     assert_eq!(identify(&leader, 1, 7).await, ProcessStatus::Stale(8));
     while identify(&leader, 1, 8).await != ProcessStatus::Current {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    assert!(leader.clock().now().since(granted_at) >= leader.timing().grant_wait());
+    assert!(leader.clock().now().since(granted_at) >= leader.leadership().timing().grant_wait());
     for region in 1..301 {
         let route: RouteRecord = stored(&store, keys().region(RegionId(region))).await;
         assert_eq!(route.epoch, 4);
     }
-    let granted = leader.grant(&node(1), process(8), reported(1..301, 3)).unwrap();
+    let granted = leader.leases().grant(&node(1), process(8), reported(1..301, 3)).unwrap();
     assert_eq!((granted.renewed, granted.to_open), (vec![], reported(1..301, 4)), "opened anew, not renewed");
 }
 
@@ -105,14 +111,14 @@ async fn routes_that_were_set_back_are_raised_above_what_the_node_holds() {
     routes(&store, 1, 1..3).await;
     let (leader, _tasks) = lead(&store).await;
     assert_eq!(identify(&leader, 1, 7).await, ProcessStatus::Current);
-    let granted = leader.grant(&node(1), process(7), reported(1..3, 10)).unwrap();
+    let granted = leader.leases().grant(&node(1), process(7), reported(1..3, 10)).unwrap();
     assert_eq!(granted.renewed, [], "renewed under an epoch that is not committed");
     while leader.nodes().get(&node(1)).unwrap().recording {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let granted = leader.grant(&node(1), process(7), reported(1..3, 10)).unwrap();
+    let granted = leader.leases().grant(&node(1), process(7), reported(1..3, 10)).unwrap();
     assert_eq!(granted.to_open, reported(1..3, 11));
-    let granted = leader.grant(&node(1), process(7), reported(1..3, 11)).unwrap();
+    let granted = leader.leases().grant(&node(1), process(7), reported(1..3, 11)).unwrap();
     assert_eq!(granted.renewed, reported(1..3, 11));
 }
 
@@ -122,7 +128,7 @@ async fn a_leader_whose_fence_is_gone_records_nobody_and_ends() {
     let (leader, _tasks) = lead(&store).await;
     write(&store, Change::Delete { key: keys().embedded_fence() }).await;
     assert_eq!(identify(&leader, 1, 7).await, ProcessStatus::Waiting);
-    assert!(!leader.leads(leader.clock().now()));
+    assert!(!leader.leadership().leads(leader.clock().now()));
     assert_eq!(store.get(&keys().node(&node(1))).await, Ok(None));
 }
 
@@ -134,22 +140,25 @@ async fn a_successor_waits_by_how_its_predecessor_ended() {
     assert_eq!(waits(&first), Duration::ZERO);
     first.end();
     let (second, _tasks) = lead(&store).await;
-    assert_eq!((second.term(), waits(&second)), (Term(2), first.timing().takeover_wait()));
+    assert_eq!(
+        (second.leadership().term(), waits(&second)),
+        (Term(2), first.leadership().timing().takeover_wait())
+    );
     // The second leader resigns before its wait ends, so the first leader's leases may still be valid.
     second.end();
-    let (fence, own) = second.resignation_record().await;
+    let (fence, own) = second.writer().resignation_record().await;
     let resigned = resign(store.as_ref(), &keys(), &fence, own, None).await;
     assert!(matches!(resigned, Resignation::Done), "{resigned:?}");
     let (third, _tasks) = lead(&store).await;
-    assert_eq!(waits(&third), first.timing().takeover_wait());
-    tokio::time::sleep(first.timing().takeover_wait() + Duration::from_millis(100)).await;
+    assert_eq!(waits(&third), first.leadership().timing().takeover_wait());
+    tokio::time::sleep(first.leadership().timing().takeover_wait() + Duration::from_millis(100)).await;
     let record: TermRecord = stored(&store, keys().term_record(Term(3))).await;
     assert_eq!(record.settled_below, 3, "it is recorded that earlier terms are over");
     third.end();
-    let (fence, own) = third.resignation_record().await;
+    let (fence, own) = third.writer().resignation_record().await;
     resign(store.as_ref(), &keys(), &fence, own, None).await;
     let (fourth, _tasks) = lead(&store).await;
-    assert_eq!(waits(&fourth), first.timing().grant_wait(), "only what the third granted");
+    assert_eq!(waits(&fourth), first.leadership().timing().grant_wait(), "only what the third granted");
     let resigned_twice = resign(store.as_ref(), &keys(), &fence, None, None).await;
     assert!(matches!(resigned_twice, Resignation::FenceGone), "{resigned_twice:?}");
 }
@@ -169,7 +178,7 @@ async fn a_node_known_from_its_lease_alone_is_known_but_holds_nothing() {
     }
     // A heartbeat replaces the node's lease record, whether or not that was readable.
     for id in [1, 2] {
-        leader.on_heartbeat(&node(id), Some(process(7)), "h:2", None, leader.clock().now(), 1);
+        leader.reports().on_heartbeat(&node(id), Some(process(7)), "h:2", None, leader.clock().now(), 1);
     }
     leader.writer().drain(TIMEOUT).await;
     for id in [1, 2] {
@@ -182,27 +191,28 @@ async fn a_node_known_from_its_lease_alone_is_known_but_holds_nothing() {
 async fn frontends_are_known_to_the_next_leader_and_forgotten_when_they_left_or_did_not_come_back() {
     let store = Arc::new(MemoryStore::default());
     let frontend = |id| NodeKey { role: Role::Frontend, ..node(id) };
-    let heard =
-        |leader: &Leader, key: NodeKey| leader.on_heartbeat(&key, None, "h:1", None, leader.clock().now(), 1);
+    let heard = |leader: &Leader, key: NodeKey| {
+        leader.reports().on_heartbeat(&key, None, "h:1", None, leader.clock().now(), 1)
+    };
     let leased = async || store.list(&keys().leases()).await.unwrap().records.len();
     let (first, _tasks) = lead(&store).await;
-    let ids: Vec<NodeKey> = (0..4).map(|_| frontend(first.allocate_frontend_id().0)).collect();
+    let ids: Vec<NodeKey> = (0..4).map(|_| frontend(first.reports().allocate_frontend_id().0)).collect();
     for key in ids.iter().chain([&node(1)]) {
         heard(&first, *key);
     }
     first.writer().drain(TIMEOUT).await;
     assert_eq!(leased().await, 5);
     for key in [ids[3], node(1)] {
-        first.on_disconnect(&key);
+        first.reports().on_disconnect(&key);
     }
     first.writer().drain(TIMEOUT).await;
     assert_eq!(leased().await, 4, "the frontend that left is forgotten, the datanode is not");
     first.end();
-    first.on_disconnect(&ids[2]);
+    first.reports().on_disconnect(&ids[2]);
     let (second, _tasks) = lead(&store).await;
     assert_eq!(second.nodes().len(), 4, "streams that ended with the term are no reason to forget");
     heard(&second, ids[0]);
-    tokio::time::sleep(second.timing().takeover_wait() + Duration::from_secs(1)).await;
+    tokio::time::sleep(second.leadership().timing().takeover_wait() + Duration::from_secs(1)).await;
     assert_eq!(second.nodes().len(), 2, "those that did not come back are forgotten");
     assert!(second.nodes().contains_key(&ids[0]) && second.nodes().contains_key(&node(1)));
     assert_eq!(leased().await, 2);
@@ -234,11 +244,11 @@ async fn taking_over_publishes_the_term_in_the_key_and_keeps_the_fence() {
     let store = Arc::new(MemoryStore::default());
     let (leader, _tasks) = lead(&store).await;
     let compare = Compare::CreateRevision {
-        key: leader.leadership.fence.key.clone(),
-        revision: leader.leadership.fence.create_revision,
+        key: leader.leadership().fence().key.clone(),
+        revision: leader.leadership().fence().create_revision,
     };
-    let found: Option<Record> = store.get(&leader.leadership.fence.key).await.unwrap();
+    let found: Option<Record> = store.get(&leader.leadership().fence().key).await.unwrap();
     assert!(compare.holds(found.as_ref()), "taking over changed the fence itself");
     let published: CandidateRecord = decode(&found.unwrap()).unwrap();
-    assert_eq!(published.term, leader.term().0, "the key says which term is led");
+    assert_eq!(published.term, leader.leadership().term().0, "the key says which term is led");
 }

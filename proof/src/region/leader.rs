@@ -1,7 +1,7 @@
 //! The leader's state, and its calls to the core to grant leases, register processes and move the region.
 //!
 //! This is a minimal copy of the production code that connects those decisions: `registrar.rs` (registration of
-//! processes) and `heartbeat.rs` (heartbeat responses) in `metasrv/leader/src`, and `metasrv/control/src/failover.rs`
+//! processes) and `leases.rs` (heartbeat responses) in `metasrv/leader/src`, and `metasrv/control/src/failover.rs`
 //! (failover).
 
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! The model of set renewals, in which one heartbeat response renews the leases on all regions of a datanode. It has
 //! one leader, and one datanode with two regions. Responses can be late, lost, duplicated or reordered.
 //!
-//! The leader runs `metasrv_core::node_regions` as `metasrv/leader/src/heartbeat.rs` does. The datanode is a simplified
+//! The leader runs `metasrv_core::node_regions` as `metasrv/leader/src/leases.rs` does. The datanode is a simplified
 //! copy of `common_lease.rs`, `region_lease.rs` and `open_regions.rs` in `datanode/src/lease`. Mutations inject bugs
 //! into that copy one at a time, and the SDK's own tests check the same rules in the real code. Once a region has moved
 //! away, the model assumes that another datanode writes to it.

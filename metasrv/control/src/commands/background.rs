@@ -11,7 +11,7 @@ use metasrv_leader::{ControlError, Reply, answer};
 
 /// Returns the reason, the term and the time that a changed setting records.
 pub fn origin<'a>(cx: &Context, reason: &'a str, now: BootTime) -> ChangeOrigin<'a> {
-    ChangeOrigin { reason, term: cx.leader.term(), now, wall_ms: wall_clock_ms() }
+    ChangeOrigin { reason, term: cx.leader.leadership().term(), now, wall_ms: wall_clock_ms() }
 }
 
 /// Runs `commit` in the background and applies its result. After a success, `respond` makes the reply.

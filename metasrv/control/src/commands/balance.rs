@@ -65,7 +65,7 @@ impl Command for SetBalanceRequest {
             return answer(reply, Err(ControlError::Invalid { field: "mode", why }));
         }
         let change_origin = origin(cx, &self.reason, now);
-        let Some(change) = cx.settings.set_balance(cx.leader.keys(), mode, change_origin) else {
+        let Some(change) = cx.settings.set_balance(cx.leader.writer().keys(), mode, change_origin) else {
             return answer(reply, Ok(describe_setting(cx)));
         };
         let why = if self.reason.is_empty() { self.mode } else { format!("{}: {}", self.mode, self.reason) };
@@ -132,8 +132,11 @@ impl Command for UnpinRegionsRequest {
     fn run(self, state: &mut ControlState, reply: Reply<UnpinRegionsResponse>, now: BootTime) {
         let mut regions = BTreeSet::new();
         for region in self.region_ids.into_iter().map(RegionId) {
-            let Some((_, route)) = state.cx.leader.find_route(region) else {
-                return answer(reply, Err(ControlError::NotFound(state.cx.leader.region_not_found(region))));
+            let Some((_, route)) = state.cx.leader.nodes().find_route(region) else {
+                return answer(
+                    reply,
+                    Err(ControlError::NotFound(state.cx.leader.nodes().region_not_found(region))),
+                );
             };
             regions.extend(route.attributes.pinned.then_some(region));
         }

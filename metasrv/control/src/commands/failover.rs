@@ -55,7 +55,7 @@ impl Command for SetFailoverRequest {
             );
             return answer(reply, Err(ControlError::Refused(why)));
         }
-        let keys = cx.leader.keys();
+        let keys = cx.leader.writer().keys();
         let (change, event) = if pauses {
             (cx.settings.pause(keys, duration, change_origin), event::failover_paused(duration, &self.reason))
         } else {
@@ -80,7 +80,7 @@ impl Command for SetMaintenanceRequest {
     fn run(self, state: &mut ControlState, reply: Reply<GetFailoverResponse>, now: BootTime) {
         let cx = &mut state.cx;
         let change_origin = origin(cx, &self.reason, now);
-        match cx.settings.set_maintenance(cx.leader.keys(), self.on, change_origin) {
+        match cx.settings.set_maintenance(cx.leader.writer().keys(), self.on, change_origin) {
             None => answer(reply, Ok(failover_state(state, None))),
             Some(change) => {
                 let new_event = if self.on { event::maintenance_on } else { event::maintenance_off };
@@ -216,7 +216,7 @@ fn pool_verdict(
         resumed_until_ms: order.resumed_until_ms,
         maintenance: order.maintenance,
         reason: order.reason,
-        term: cx.leader.term().0,
+        term: cx.leader.leadership().term().0,
         waiting: Vec::new(),
         causes,
     }

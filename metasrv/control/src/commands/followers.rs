@@ -23,9 +23,9 @@ impl Command for SetFollowersRequest {
         };
         let leader = Arc::clone(&state.cx.leader);
         reply_from_task(state, reply, async move {
-            let (nodes, changed) = leader.set_followers(&selection, followers, &reason).await?;
+            let (nodes, changed) = leader.followers().set_followers(&selection, followers, &reason).await?;
             let regions = nodes.len() as u64;
-            let warnings = leader.follower_warning(nodes, followers).into_iter().collect();
+            let warnings = leader.followers().follower_warning(nodes, followers).into_iter().collect();
             Ok(SetFollowersResponse { regions, changed: changed as u64, warnings })
         });
     }

@@ -135,7 +135,7 @@ fn regions_to_merge(
 
 /// Formats a bound in the notation of the keyspace.
 fn format_bound_of(cx: &Context, keyspace: &str, bound: &[u8]) -> String {
-    let any = cx.leader.find_range_region(keyspace, |_, _| true).ok().flatten();
+    let any = cx.leader.keyspaces().find_range_region(keyspace, |_, _| true).ok().flatten();
     format_bound(bound, any.is_some_and(|piece| piece.range.hashed))
 }
 
@@ -144,7 +144,10 @@ fn find_region(
     keyspace: &str,
     is_it: impl Fn(RegionId, &PackedRange) -> bool,
 ) -> Result<Option<RangeRegion>, ControlError> {
-    cx.leader.find_range_region(keyspace, is_it).map_err(|error| ControlError::NotFound(error.to_string()))
+    cx.leader
+        .keyspaces()
+        .find_range_region(keyspace, is_it)
+        .map_err(|error| ControlError::NotFound(error.to_string()))
 }
 
 /// Returns the keys that a region has failed to take over, if it still owes that take-over.

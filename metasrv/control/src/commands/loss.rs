@@ -104,14 +104,14 @@ impl Command for AcceptLossRequest {
                 for change in &routes {
                     leader.nodes().withhold(&change.from, change.region, true);
                 }
-                if let Err(error) = leader.change_routes(&routes, Vec::new(), events).await {
+                if let Err(error) = leader.routes().change_routes(&routes, Vec::new(), events).await {
                     for change in &routes {
                         leader.nodes().withhold(&change.from, change.region, false);
                     }
                     return Err(error.into());
                 }
                 for change in &routes {
-                    leader.retry_region(&change.to, change.region);
+                    leader.quarantine().retry_region(&change.to, change.region);
                 }
                 failover::send_open_instructions(&leader, &mailbox, &routes);
             }
@@ -147,7 +147,7 @@ fn describe(cx: &Context, region: RegionId, node: &NodeKey, epoch: Epoch) -> Reg
 
 /// Says what the region gives up. Only a datanode that has the storage knows the details.
 fn describe_dropped_data(cx: &Context, node: &Node, region: RegionId) -> String {
-    let behind = cx.leader.recovery().behind.get(&region).cloned();
+    let behind = cx.leader.recovery().status().behind.get(&region).cloned();
     match (behind, node.failure(region).filter(|_| !node.lacks_data_of(region))) {
         (Some(why), _) => format!(
             "the writes that the storage lacks, and the keys that it has in other regions. `metactl recover` keeps those \
@@ -181,7 +181,7 @@ fn choose_new_owner(
     let name = format!("datanode {}", node.id);
     let (storage, lacks_data, fails, is_gone) = {
         let entry = cx.leader.nodes().get(node).ok_or_else(|| format!("the leader does not know {name}"))?;
-        if cx.leader.is_writable(&entry, region, now) {
+        if cx.leader.nodes().is_writable(&entry, region, now) {
             // The same process gets the next epoch, so no lease has to expire.
             if entry.write_health.failing.contains(region) && epoch.next() > epoch {
                 return Ok(*node);
@@ -198,7 +198,7 @@ fn choose_new_owner(
         let why = format!(
             "{name} is alive and has the region's data. Run `metactl why region {region}` to see why it is not open"
         );
-        let is_held = cx.leader.recovery().held.contains_key(&region);
+        let is_held = cx.leader.recovery().status().held.contains_key(&region);
         return Err(if is_held { LossRefusal::Final(why) } else { LossRefusal::Temporary(why) });
     }
     let has_it = |it: &&Candidate| {
@@ -211,7 +211,7 @@ fn choose_new_owner(
         )
         .into());
     }
-    let free_at = cx.leader.earliest_release(node, region, epoch, false, now);
+    let free_at = cx.leader.leases().earliest_release(node, region, epoch, false, now);
     if now < free_at {
         let left = format_duration(free_at.since(now));
         return Err(LossRefusal::Temporary(format!(

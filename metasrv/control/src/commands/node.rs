@@ -50,7 +50,7 @@ impl Command for CordonNodeRequest {
         }
         let change_origin = origin(cx, &self.reason, now);
         let new_event = if self.cordoned { event::node_cordoned } else { event::node_uncordoned };
-        match cx.settings.set_cordon(cx.leader.keys(), node, self.cordoned, change_origin) {
+        match cx.settings.set_cordon(cx.leader.writer().keys(), node, self.cordoned, change_origin) {
             None => answer(reply, Ok(CordonNodeResponse {})),
             Some(change) => {
                 let report = ReportTarget::History(new_event(&node, &self.reason));
@@ -85,7 +85,7 @@ impl Command for AnnounceRestartRequest {
         };
         let process = cx.leader.nodes().get(&node).and_then(|entry| entry.holder.current());
         let announced = (node, process.map_or(0, |process| process.epoch));
-        match cx.settings.announce_restart(cx.leader.keys(), announced, duration, change_origin) {
+        match cx.settings.announce_restart(cx.leader.writer().keys(), announced, duration, change_origin) {
             None => answer(reply, Ok(AnnounceRestartResponse { until_ms })),
             Some(change) => {
                 let report = ReportTarget::History(event);
@@ -120,7 +120,8 @@ impl Command for DecommissionNodeRequest {
             return answer(reply, Err(ControlError::Refused(why)));
         }
         let change_origin = origin(cx, &self.reason, now);
-        let Some(change) = cx.settings.mark_decommissioned(cx.leader.keys(), node, change_origin) else {
+        let Some(change) = cx.settings.mark_decommissioned(cx.leader.writer().keys(), node, change_origin)
+        else {
             return answer(reply, Err(ControlError::Refused(not_cordoned(&node))));
         };
         let report = ReportTarget::History(event::node_decommissioned(&node, &self.reason));
@@ -148,7 +149,7 @@ impl Command for DrainNodeRequest {
             return answer(reply, Ok(preview));
         }
         let change_origin = origin(cx, &self.reason, now);
-        let cordon = cx.settings.set_cordon(cx.leader.keys(), node, true, change_origin);
+        let cordon = cx.settings.set_cordon(cx.leader.writer().keys(), node, true, change_origin);
         let cordon = cordon.map(|(write, change)| Cordon {
             write,
             change,
@@ -298,5 +299,5 @@ fn known_datanode(cx: &Context, cluster: u64, id: u64) -> Result<NodeKey, Contro
     if cx.settings.is_decommissioned(&node) {
         return Err(ControlError::NotFound(format!("{node:#} was decommissioned")));
     }
-    Err(ControlError::NotFound(cx.leader.datanode_not_found(&node)))
+    Err(ControlError::NotFound(cx.leader.nodes().datanode_not_found(&node)))
 }

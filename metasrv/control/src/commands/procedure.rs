@@ -20,7 +20,7 @@ impl Command for ListProceduresRequest {
             reply,
             Ok(ListProceduresResponse {
                 procedures: state.procedures.list(),
-                term: state.cx.leader.term().0,
+                term: state.cx.leader.leadership().term().0,
             }),
         );
     }

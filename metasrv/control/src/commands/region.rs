@@ -50,16 +50,16 @@ impl Command for RetryRegionsRequest {
             let (node, _) = leader
                 .nodes()
                 .route_of(RegionId(*id))
-                .ok_or_else(|| ControlError::NotFound(leader.region_not_found(RegionId(*id))))?;
+                .ok_or_else(|| ControlError::NotFound(leader.nodes().region_not_found(RegionId(*id))))?;
             Ok((node, RegionId(*id)))
         };
         let mut regions: Vec<_> = match self.region_ids.iter().map(find).collect() {
             Ok(regions) => regions,
             Err(error) => return answer(reply, Err(error)),
         };
-        regions.retain(|(node, region)| leader.retry_region(node, *region));
+        regions.retain(|(node, region)| leader.quarantine().retry_region(node, *region));
         for (node, region) in &regions {
-            leader.record_event(event::region_retried(node, *region, &self.reason));
+            leader.writer().record_event(event::region_retried(node, *region, &self.reason));
         }
         state.failover.replan();
         answer(
@@ -93,7 +93,7 @@ impl Command for DropRegionRequest {
         }
         let leader = Arc::clone(&cx.leader);
         reply_from_task(state, reply, async move {
-            leader.drop_regions(&[(node, region, epoch)], &self.reason).await?;
+            leader.routes().drop_regions(&[(node, region, epoch)], &self.reason).await?;
             Ok(DropRegionResponse { epoch: epoch.0 })
         });
     }

@@ -209,12 +209,12 @@ impl World {
                 ..Default::default()
             };
             let (process, addr) = (self.process(id), format!("h:{id}"));
-            let identity = leader.identify(&node(id), process, &addr, handshake, timeout).await;
+            let identity = leader.registrar().identify(&node(id), process, &addr, handshake, timeout).await;
             // A restarted process waits for its predecessor, and a possible storage copy waits for the
             // leader's decision.
             let may_wait = process.epoch > 7 || !handshake.instance.is_empty();
             assert!(identity == ProcessStatus::Current || may_wait, "{identity:?}");
-            leader.on_heartbeat(&node(id), Some(process), &addr, None, self.clock.now(), 1);
+            leader.reports().on_heartbeat(&node(id), Some(process), &addr, None, self.clock.now(), 1);
         }
     }
 
@@ -280,7 +280,7 @@ impl World {
     }
 
     async fn create(&self, wanted: NewRegions<'_>) -> Result<Vec<NodeKey>, CreateError> {
-        let created = self.leader.create_regions(&self.pushers, &wanted).await?;
+        let created = self.leader.routes().create_regions(&self.pushers, &wanted).await?;
         Ok(created.into_iter().flat_map(|(node, regions)| vec![node; regions.len()]).collect())
     }
 

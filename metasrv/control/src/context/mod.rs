@@ -122,8 +122,11 @@ impl Context {
     /// The gap is zero below 100 nodes, and at most [`TICK_INTERVAL`] unless the leader sheds.
     pub fn walk_gap(&self) -> Duration {
         let nodes = u32::try_from(self.leader.nodes().len()).unwrap_or(u32::MAX);
-        let (per_node, most) =
-            if self.leader.is_shedding() { SHEDDING_WALK_GAPS } else { (WALK_GAP_PER_NODE, TICK_INTERVAL) };
+        let (per_node, most) = if self.leader.pacing().is_shedding() {
+            SHEDDING_WALK_GAPS
+        } else {
+            (WALK_GAP_PER_NODE, TICK_INTERVAL)
+        };
         per_node.saturating_mul(nodes - nodes % 100).min(most)
     }
 

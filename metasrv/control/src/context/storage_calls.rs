@@ -43,9 +43,9 @@ pub async fn call(
     (subject, timeout): (&str, Duration),
     action: Option<instruction::Action>,
 ) -> Result<Vec<RegionOutcome>, String> {
-    let instruction = Instruction { term: leader.term().0, action, ..Instruction::default() };
+    let instruction = Instruction { term: leader.leadership().term().0, action, ..Instruction::default() };
     let message = mailbox.new_message(node, subject, Payload::Instruction(instruction));
-    let header = wire::response_header(node, leader.term(), leader.installation());
+    let header = wire::response_header(node, leader.leadership().term(), leader.leadership().installation());
     let is_alive = || {
         let nodes = leader.nodes();
         mailbox.pushers().is_connected(node)
@@ -157,7 +157,8 @@ pub async fn fence(
             epoch: epoch.0,
             ..RegionTarget::default()
         };
-        let action = wire::open_regions(leader.term(), batch.iter().map(target).collect()).action;
+        let action =
+            wire::open_regions(leader.leadership().term(), batch.iter().map(target).collect()).action;
         let outcomes = call(leader, mailbox, node, ("fence_unrouted", FENCE_TIMEOUT), action).await?;
         if outcomes.len() < batch.len() {
             return Err(format!("{node:#} is still fencing regions that have no route"));

@@ -37,7 +37,8 @@ impl TakeOvers {
     pub fn failing_taker(&self, leader: &Leader, source: RegionId) -> Option<RegionId> {
         let mut failing = self.pending.iter().filter(|(_, it)| it.failing.is_some()).map(|(id, _)| *id);
         failing.find(|id| {
-            let part = leader.find_route(*id).and_then(|(_, route)| route.attributes.takes_over.clone());
+            let part =
+                leader.nodes().find_route(*id).and_then(|(_, route)| route.attributes.takes_over.clone());
             part.is_some_and(|part| part.region_id == source.0)
         })
     }

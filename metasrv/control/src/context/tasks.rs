@@ -57,7 +57,7 @@ impl<T: Send + 'static> Tasks<T> {
                 leader.control_loop().wake_procedures();
             }
             Err(_) => {
-                tracing::error!(term = %leader.term(), "a task of the control loop panicked; giving up leadership");
+                tracing::error!(term = %leader.leadership().term(), "a task of the control loop panicked; giving up leadership");
                 leader.end();
             }
         }

@@ -60,7 +60,7 @@ impl RegionSnapshot {
             group: region.group().cloned(),
             storage: node.storage_of(id).into(),
             range: region.range().is_some(),
-            zones: leader.zones_of(region),
+            zones: leader.keyspaces().zones_of(region),
             last_grant: last_grant(node, id),
             stopped: node.given_up(id),
             unserved: node.unserved_reason(id),
@@ -147,7 +147,7 @@ pub fn count_groups(
 /// has claimed it.
 pub fn unclaimed_route(cx: &Context, region: RegionId) -> Result<(NodeKey, Epoch), ControlError> {
     let Some(route) = cx.leader.nodes().route_of(region) else {
-        return Err(ControlError::NotFound(cx.leader.region_not_found(region)));
+        return Err(ControlError::NotFound(cx.leader.nodes().region_not_found(region)));
     };
     busy_reason(cx, region).map_or(Ok(route), |why| Err(ControlError::Refused(why)))
 }

@@ -42,7 +42,7 @@ async fn an_id_is_given_once_also_where_the_counter_was_meddled_with() {
         zones: &[],
         followers: 0,
     };
-    let create = async || leader.create_regions(&pushers, &wanted).await;
+    let create = async || leader.routes().create_regions(&pushers, &wanted).await;
     let ids = |created: std::collections::BTreeMap<NodeKey, Vec<Reported>>| {
         created.into_values().flatten().map(|region| region.region.0).collect::<Vec<_>>()
     };

@@ -104,7 +104,7 @@ impl Failover {
             health: cx.leader.nodes().health(&entry, &listening, now),
             holder: entry.holder.current(),
             exit_proof: entry.exit_proof.as_deref().copied(),
-            is_fenced: cx.leader.leadership().fencing().is_relied_on_for(&entry.storage),
+            is_fenced: cx.leader.fencing().is_relied_on_for(&entry.storage),
             regions,
         })
     }
@@ -136,7 +136,7 @@ fn plan(
     let no_groups = BTreeMap::new();
     let situation = Situation {
         gone: &[],
-        grant_wait: cx.leader.timing().grant_wait(),
+        grant_wait: cx.leader.leadership().timing().grant_wait(),
         old_leases_expired_at: cx.leader.leadership().old_leases_expired_at(),
         storages_refuse: source.is_fenced,
         verdict: &cx.brake_decision(cx.pool_of(&node).as_ref(), now),
@@ -146,7 +146,7 @@ fn plan(
     };
     let LostNodeSnapshot { health, holder, exit_proof: certificate, .. } = *source;
     let source = LostNode { node: node.id, health, holder, certificate, regions: &regions };
-    let successors = cx.leader.successors(cluster, regions.iter().map(|held| held.region));
+    let successors = cx.leader.followers().successors(cluster, regions.iter().map(|held| held.region));
     Some(plan_evacuation(
         &situation,
         &source,

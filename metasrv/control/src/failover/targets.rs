@@ -64,7 +64,9 @@ pub fn prefer_untried(
         sources.iter().filter(|it| !cx.lost_nodes.contains(&it.key) && !cx.claims.is_draining(&it.key))
     {
         for snapshot in source.regions.iter().filter(|it| it.unserved == Some(Unserved::NotOpened)) {
-            let Some(failures) = cx.leader.quarantined_failures(snapshot.region) else { continue };
+            let Some(failures) = cx.leader.quarantine().quarantined_failures(snapshot.region) else {
+                continue;
+            };
             let untried = candidates
                 .iter()
                 .filter(|it| failures.is_untried(it.node) && it.storage == snapshot.needs().storage);
@@ -88,7 +90,7 @@ pub fn prefer_proven(
     let calls_of = |node: &NodeKey| cx.leader.nodes().get(node)?.write_health.vitals.calls();
     for source in sources.iter().filter(|it| calls_of(&it.key).is_some()) {
         let suspects: Vec<_> =
-            source.regions.iter().filter(|it| cx.leader.strikes(it.region).0 > 0).collect();
+            source.regions.iter().filter(|it| cx.leader.quarantine().strikes(it.region).0 > 0).collect();
         let Some(storage) = suspects.first().map(|it| it.needs().storage) else { continue };
         let peers = candidates
             .iter()

@@ -51,7 +51,7 @@ pub struct ApplicationMonitor {
 impl ApplicationMonitor {
     /// Runs a review if one is due.
     pub fn tick(&mut self, cx: &mut Context, procedures: &mut ProcedureRunner, now: BootTime) {
-        let known = cx.leader.ready_keyspaces();
+        let known = cx.leader.keyspaces().ready_keyspaces();
         let is_due =
             || now >= self.earliest_at && (cx.leader.nodes().take_application_review() || now >= self.due_at);
         if Arc::ptr_eq(&known, &self.known) && !is_due() {
@@ -99,7 +99,7 @@ fn find_applications(cx: &Context, now: BootTime) -> BTreeMap<(String, PoolKey),
     {
         let Some(name) = node.keyspaces.first().filter(|_| !node.is_leaving) else { continue };
         let application = applications.entry((name.clone(), node.pool(node.key()))).or_default();
-        match cx.leader.contact(&node, now) {
+        match cx.leader.nodes().contact(&node, now) {
             Contact::Heard => _ = application.live.insert(*node.key(), node.write_health.vitals.calls()),
             Contact::Awaited => application.is_incomplete = true,
             Contact::Silent | Contact::Ended => {}

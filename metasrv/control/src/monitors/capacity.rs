@@ -45,7 +45,7 @@ impl CapacityMonitor {
         for entry in cx.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode) {
             let pool = pools.entry((entry.key().cluster, Arc::clone(&entry.storage))).or_default();
             pool.regions += entry.regions.len();
-            if !matches!(cx.leader.contact(&entry, now), Contact::Heard | Contact::Awaited) {
+            if !matches!(cx.leader.nodes().contact(&entry, now), Contact::Heard | Contact::Awaited) {
                 continue;
             }
             let is_open = view::scheduling(cx, entry.key(), now).state == SchedulingState::Schedulable;
@@ -67,6 +67,6 @@ impl CapacityMonitor {
             .values()
             .filter(|pool| if has_regions { pool.regions > 0 } else { !pool.limits.is_empty() });
         let spare = needed.map(|pool| spare_nodes(&pool.limits, pool.regions)).min();
-        cx.leader.set_capacity_gauges(load, level, spare.unwrap_or(Some(0)));
+        cx.leader.metrics().set_capacity_gauges(load, level, spare.unwrap_or(Some(0)));
     }
 }

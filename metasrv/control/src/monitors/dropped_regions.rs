@@ -78,7 +78,7 @@ async fn record_drop(leader: &Leader, mailbox: &HeartbeatMailbox, storage: &str,
     while found.is_empty() {
         let (now, mut is_awaited) = (leader.clock().now(), false);
         for entry in nodes.iter().filter(|entry| *entry.storage == *storage) {
-            is_awaited |= leader.contact(&entry, now) == Contact::Awaited;
+            is_awaited |= leader.nodes().contact(&entry, now) == Contact::Awaited;
             let is_able = entry.storage_info.has_catalog && nodes.is_alive(&entry, now);
             found.extend(is_able.then_some(*entry.key()));
         }
@@ -105,7 +105,7 @@ async fn raise_epochs(
     mut left: Vec<RegionTarget>,
 ) {
     for node in nodes_sharing_storage(leader, mailbox, writer) {
-        let action = wire::open_regions(leader.term(), left.clone()).action;
+        let action = wire::open_regions(leader.leadership().term(), left.clone()).action;
         if let Ok(outcomes) = call(leader, mailbox, &node, ("fence_dropped", FENCE_TIMEOUT), action).await {
             let raised: BTreeSet<u64> =
                 outcomes.into_iter().filter(is_fenced).map(|it| it.region_id).collect();

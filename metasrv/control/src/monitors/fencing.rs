@@ -55,7 +55,7 @@ impl FencingSwitch {
     /// change waits until it is stored.
     pub fn handle(&mut self, cx: &Context, request: &FencingRequest, reply: Reply<FencingResponse>) {
         let (leader, connected) = (Arc::clone(&cx.leader), Arc::clone(cx.mailbox.pushers()));
-        let fencing = leader.leadership().fencing();
+        let fencing = leader.fencing();
         let target = match (request.on, fencing.state()) {
             (Some(true), FencingMode::Off | FencingMode::Disabling) => FencingMode::On,
             (Some(false), FencingMode::On) => FencingMode::Disabling,
@@ -72,7 +72,7 @@ impl FencingSwitch {
             if before == FencingMode::Off {
                 fencing.set(FencingMode::Enabling);
             }
-            let mut plan = leader.plan_fencing();
+            let mut plan = leader.fencing().plan_fencing();
             if before == FencingMode::Disabling {
                 plan.exempt = exempt_storages;
             }
@@ -90,16 +90,17 @@ impl FencingSwitch {
             ends: target == FencingMode::Disabling,
             reason: request.reason.clone(),
             at_ms: wall_clock_ms(),
-            term: leader.term().0,
+            term: leader.leadership().term().0,
             exempt_storages,
         };
         let build_event = if target == FencingMode::On { event::fencing_on } else { event::fencing_off };
         let new_event = build_event(&request.reason);
         self.tasks.spawn(&cx.leader, async move {
-            let fencing = leader.leadership().fencing();
-            let change = Change::Put { key: leader.keys().fencing(), value: record::encode_fencing(&stored) };
+            let fencing = leader.fencing();
+            let change =
+                Change::Put { key: leader.writer().keys().fencing(), value: record::encode_fencing(&stored) };
             let write = Write { change, expected_mod_revision: fencing.revision() };
-            let outcome = leader.change_routes(&[], vec![write], vec![new_event]).await;
+            let outcome = leader.routes().change_routes(&[], vec![write], vec![new_event]).await;
             match &outcome {
                 Ok(revision) => fencing.set_stored(Some(stored), *revision),
                 Err(_) if fencing.state() == FencingMode::Enabling => fencing.set(FencingMode::Off),
@@ -119,7 +120,7 @@ impl FencingSwitch {
             self.end_exemptions(&cx.leader);
         }
         let leader = Arc::clone(&cx.leader);
-        let fencing = leader.leadership().fencing();
+        let fencing = leader.fencing();
         if fencing.state() != FencingMode::Disabling {
             return;
         }
@@ -128,28 +129,28 @@ impl FencingSwitch {
             return;
         }
         self.tasks.spawn(&cx.leader, async move {
-        let fencing = leader.leadership().fencing();
-        let change = Change::Delete { key: leader.keys().fencing() };
+        let fencing = leader.fencing();
+        let change = Change::Delete { key: leader.writer().keys().fencing() };
         let write = Write { change, expected_mod_revision: fencing.revision() };
-        match leader.change_routes(&[], vec![write], Vec::new()).await {
+        match leader.routes().change_routes(&[], vec![write], Vec::new()).await {
             Ok(_) => fencing.set_stored(None, 0),
-            Err(error) => tracing::warn!(term = %leader.term(), %error, "failed to store that fencing mode is off; retrying"),
+            Err(error) => tracing::warn!(term = %leader.leadership().term(), %error, "failed to store that fencing mode is off; retrying"),
         }
         fencing.end_change();
     });
     }
 
     fn end_exemptions(&mut self, leader: &Leader) {
-        let fencing = leader.leadership().fencing();
+        let fencing = leader.fencing();
         let (earlier, exempt) = (std::mem::take(&mut self.unneeded_exemptions), fencing.exempt_storages());
         if exempt.is_empty() {
             return;
         }
-        let members = leader.storage_members(|storage| fencing.is_exempt(storage));
+        let members = leader.fencing().storage_members(|storage| fencing.is_exempt(storage));
         for storage in exempt.into_iter().filter(|it| members.get(it).is_none_or(|it| it.may_end_exemption()))
         {
             if earlier.contains(&storage) {
-                leader.request_end_of_exemption(storage);
+                leader.fencing().request_end_of_exemption(storage);
             } else {
                 self.unneeded_exemptions.insert(storage);
             }
@@ -195,9 +196,10 @@ async fn send_barrier(
     process: Incarnation,
 ) -> bool {
     let action = Some(Action::CloseRegions(CloseRegions::default()));
-    let instruction = Instruction { term: leader.term().0, incarnation_nonce: process.nonce, action };
+    let instruction =
+        Instruction { term: leader.leadership().term().0, incarnation_nonce: process.nonce, action };
     let message = mailbox.new_message(node, "barrier", Payload::Instruction(instruction));
-    let header = wire::response_header(node, leader.term(), leader.installation());
+    let header = wire::response_header(node, leader.leadership().term(), leader.leadership().installation());
     let deadline = tokio::time::Instant::now() + BARRIER_TIMEOUT;
     let replied = mailbox.send(node, header, message, BARRIER_TIMEOUT).await.is_ok();
     if !replied {
@@ -209,7 +211,7 @@ async fn send_barrier(
 
 /// Raises or clears the warning about datanodes that stop writing without metasrv although fencing is on.
 pub fn report_lease_bound(leader: &Leader, now: BootTime) {
-    let nodes = if leader.leadership().fencing().state() == FencingMode::On {
+    let nodes = if leader.fencing().state() == FencingMode::On {
         find_nodes(leader, |_, node| lease_bound(leader, node)).into_iter().map(|(node, _)| node).collect()
     } else {
         Vec::new()
@@ -221,21 +223,21 @@ pub fn report_lease_bound(leader: &Leader, now: BootTime) {
             "fencing mode is on, but these datanodes still stop writing while metasrv is down: {}",
             format_list(nodes.iter().map(|node| format!("{node:#}")))
         );
-        leader.raise_condition(Kind::LeaseBoundDatanodes, "", &what, now);
+        leader.metrics().found.raise(Kind::LeaseBoundDatanodes, "", &what, now);
     }
 }
 
 fn describe(leader: &Leader, connected: &Pushers) -> FencingResponse {
-    let fencing = leader.leadership().fencing();
+    let fencing = leader.fencing();
     let waits_for = match fencing.state() {
-        FencingMode::Off => unfenced_nodes(leader, connected, &leader.plan_fencing()),
+        FencingMode::Off => unfenced_nodes(leader, connected, &leader.fencing().plan_fencing()),
         FencingMode::Disabling => nodes_writing_past_lease(leader, connected),
         FencingMode::On => unconfirmed_nodes(leader, connected),
         FencingMode::Enabling => Vec::new(),
     };
     FencingResponse {
         state: fencing.state().name().to_owned(),
-        term: leader.term().0,
+        term: leader.leadership().term().0,
         waits_for,
         lease_bound_nodes: list_nodes(leader, |_, node| lease_bound(leader, node)),
         exempt_storages: fencing.exempt_storages(),
@@ -248,7 +250,7 @@ fn lease_bound(leader: &Leader, node: &Node) -> Option<&'static str> {
 }
 
 fn is_exempt(leader: &Leader, node: &Node) -> bool {
-    leader.leadership().fencing().is_exempt(&node.storage)
+    leader.fencing().is_exempt(&node.storage)
 }
 
 /// Lists the datanodes that have not yet reported that they write past their leases.
@@ -277,7 +279,7 @@ fn nodes_writing_past_lease(leader: &Leader, connected: &Pushers) -> Vec<String>
     let now = leader.clock().now();
     // The previous writer of a region is fenced only once the next one has opened the region.
     let is_opening = |node: &Node| {
-        leader.regions_outside_bulk_renewal(node, now).into_iter().any(|region| {
+        leader.nodes().regions_outside_bulk_renewal(node, now).into_iter().any(|region| {
             node.regions.granted_at(&region).is_none()
                 && !node.is_unwritten(region)
                 && !node.regions.is_withheld(&region)

@@ -22,7 +22,8 @@ use metasrv_store::schema::event;
 
 use super::{fencing, presence};
 use crate::context::{Context, TICK_INTERVAL};
-use metasrv_leader::{Node, NodeGauges};
+use metasrv_base::metrics::NodeGauges;
+use metasrv_leader::Node;
 
 /// Interval between checks for copied storages, and for datanodes that need leases.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -56,7 +57,7 @@ impl FleetMonitor {
         self.is_recount_wanted |= cx.leader.control_loop().take_recount_request();
         let gap = if self.is_recount_wanted { cx.walk_gap() } else { cx.walk_gap().max(TICK_INTERVAL) };
         // The count adjusts the pace of heartbeats, which must follow an overload at once.
-        let is_shedding = cx.leader.is_shedding();
+        let is_shedding = cx.leader.pacing().is_shedding();
         let has_changed = std::mem::replace(&mut self.was_shedding, is_shedding) != is_shedding;
         let due_at = self.counted_at.filter(|_| !has_changed).map_or(now, |at| at + gap);
         if now >= due_at {
@@ -65,7 +66,7 @@ impl FleetMonitor {
         }
         if now >= self.check_at {
             self.check_at = now + CHECK_INTERVAL.max(cx.walk_gap() * 5);
-            cx.leader.check_storage_copies(now);
+            cx.leader.registrar().check_storage_copies(now);
             fencing::report_lease_bound(&cx.leader, now);
         }
         self.report_brake(cx, now);
@@ -91,7 +92,7 @@ impl FleetMonitor {
             let has_regions = !entry.regions.is_empty();
             let is_recent = matches!(health, Health::Lost { .. })
                 && (has_regions || earlier_losses.contains(entry.key()))
-                && presence::silence(cx, &entry, now) < cx.leader.timing().region_lease
+                && presence::silence(cx, &entry, now) < cx.leader.leadership().timing().region_lease
                 && Safeguard::RecentLossesCount.is_enabled();
             self.recent_losses.extend(is_recent.then_some(*entry.key()));
             let is_doubted = matches!(health, Health::Alive) && is_doubted(&entry, &listening, now);
@@ -115,7 +116,7 @@ impl FleetMonitor {
             measured.missing += usize::from(is_down && is_awaited && !cx.settings.is_cordoned(entry.key()));
             gone_for_good.extend((is_down && !is_awaited).then_some(*entry.key()));
             // Silence at an overloaded leader says too little about the process to blame its regions.
-            let has_died = is_down && (entry.is_dead() || !cx.leader.is_shedding());
+            let has_died = is_down && (entry.is_dead() || !cx.leader.pacing().is_shedding());
             died.extend((has_died && entry.has_uncounted_death()).then_some(*entry.key()));
             let was_counted =
                 entry.write_health.counted_death.is_some_and(|it| entry.holder.current() == Some(it));
@@ -133,18 +134,18 @@ impl FleetMonitor {
         }
         for key in &died {
             if let Some(mut entry) = cx.leader.nodes().get_mut(key) {
-                cx.leader.record_death((key, &mut entry), now);
+                cx.leader.quarantine().record_death((key, &mut entry), now);
             }
         }
-        cx.leader.revoke_deaths(&revived);
+        cx.leader.quarantine().revoke_deaths(&revived);
         cx.brake.observe_absent(absent, now);
         for node in &changed {
             presence::report_change(cx, node, now);
         }
         cx.node_counts = FleetHealth { nodes: measured.alive, silent: 0 };
-        cx.leader.set_node_gauges(measured);
-        cx.leader.adjust_heartbeat_interval(not_lost);
-        cx.leader.set_fleet_size(not_lost, holders);
+        cx.leader.metrics().set_node_gauges(measured);
+        cx.leader.pacing().adjust_heartbeat_interval(not_lost);
+        cx.leader.pacing().set_fleet_size(not_lost, holders);
         self.observe_pools(cx, troubled, now);
         cx.lost_nodes = gone;
         // The brake still counts a recent loss.
@@ -189,7 +190,8 @@ impl FleetMonitor {
 
     /// Logs and records each change between held and running failovers once.
     fn report_brake(&mut self, cx: &Context, now: BootTime) {
-        let (verdict, term) = (cx.brake_decision(cx.worst_pool(|_| true), now), cx.leader.term());
+        let (verdict, term) =
+            (cx.brake_decision(cx.worst_pool(|_| true), now), cx.leader.leadership().term());
         self.update_metric(cx, &verdict);
         // An operator's pause has its own event, and hides the decisions of the brakes.
         if let BrakeDecision::Paused { why: why @ PauseReason::Operator { .. } } = &verdict {
@@ -205,7 +207,7 @@ impl FleetMonitor {
             if !pool.storage().is_empty() {
                 event.why = format!("{} (storage {})", event.why, pool.storage()).trim_start().to_owned();
             }
-            cx.leader.record_event(StoredEvent { cluster_id: pool.cluster().0, ..event });
+            cx.leader.writer().record_event(StoredEvent { cluster_id: pool.cluster().0, ..event });
         };
         let mut released = std::mem::take(&mut self.engaged);
         for (pool, _) in cx.pools.iter().filter(|(_, pool)| pool.is_engaged()) {
@@ -236,7 +238,7 @@ impl FleetMonitor {
             }),
         };
         if self.gauge_reason != Some(why) {
-            cx.leader.set_failover_hold_gauge(why);
+            cx.leader.metrics().set_failover_hold_gauge(why);
             self.gauge_reason = Some(why);
         }
     }

@@ -162,8 +162,8 @@ impl FollowerMonitor {
             failed: BTreeSet::new(),
             preloads: cx.followers.preloads.clone(),
             avoided: self.avoided.keys().copied().collect(),
-            keyspaces: leader.ready_keyspaces(),
-            version: leader.placements().version(),
+            keyspaces: leader.keyspaces().ready_keyspaces(),
+            version: leader.followers().placements().version(),
         };
         let datanodes = leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode);
         let clusters: BTreeSet<ClusterId> = datanodes.map(|entry| entry.key().cluster).collect();
@@ -173,7 +173,7 @@ impl FollowerMonitor {
             for candidate in view::candidates(cx, cluster, now) {
                 let key = NodeKey::datanode(cluster, candidate.node);
                 let Some(node) = leader.nodes().get(&key) else { continue };
-                let (contact, reports) = (leader.contact(&node, now), node.follower_reports());
+                let (contact, reports) = (leader.nodes().contact(&node, now), node.follower_reports());
                 let nonce = node.holder.current().map_or(0, |process| process.nonce);
                 let versions = [nonce, node.regions.revision(), reports.version];
                 inputs.version = versions.into_iter().fold(inputs.version, u64::wrapping_add);
@@ -216,16 +216,16 @@ impl FollowerMonitor {
         (self.settled, self.unrouted) = (is_settled.then_some(inputs), unrouted);
         self.avoided.extend(abandoned.into_iter().map(|copy| (copy, now + FAILED_COPY_BACKOFF)));
         cx.followers.stranded = stranded;
-        cx.leader.placements().set_leaderless(leaderless);
+        cx.leader.followers().placements().set_leaderless(leaderless);
         self.warning.update(&cx.leader, census, now);
         self.instructor.send(cx, differences, now);
         self.is_busy = !changes.is_empty() && now >= self.retry_timer.until();
         if self.is_busy {
             let leader = Arc::clone(&cx.leader);
             self.writes.spawn(&cx.leader, async move {
-                let stored = leader.change_placements(&changes).await;
+                let stored = leader.followers().change_placements(&changes).await;
                 if let Err(error) = &stored {
-                    tracing::warn!(term = %leader.term(), %error, "failed to store the placement of followers; retrying");
+                    tracing::warn!(term = %leader.leadership().term(), %error, "failed to store the placement of followers; retrying");
                 }
                 stored.is_ok()
             });

@@ -69,7 +69,7 @@ impl HistoryWriter {
 async fn write(leader: Arc<Leader>, id: u64, events: Vec<StoredEvent>) {
     let count = events.len();
     if let Err(error) = leader.writer().write_events(id, events).await {
-        tracing::warn!(term = %leader.term(), %error, count, "failed to store events; they are missing from the history");
+        tracing::warn!(term = %leader.leadership().term(), %error, count, "failed to store events; they are missing from the history");
     }
 }
 
@@ -77,9 +77,11 @@ async fn trim_and_log(leader: Arc<Leader>) {
     match trim(&leader).await {
         Ok(0) => {}
         Ok(deleted) => {
-            tracing::info!(term = %leader.term(), deleted, "deleted the oldest events from the history")
+            tracing::info!(term = %leader.leadership().term(), deleted, "deleted the oldest events from the history")
         }
-        Err(error) => tracing::warn!(term = %leader.term(), %error, "failed to trim the history"),
+        Err(error) => {
+            tracing::warn!(term = %leader.leadership().term(), %error, "failed to trim the history")
+        }
     }
 }
 

@@ -152,8 +152,8 @@ impl ImpairmentMonitor {
         }
         let why = format!("most datanodes of storage {storage} have passed their checks for 30 s");
         if self.down.remove(&(cluster, storage)) {
-            tracing::info!(term = %cx.leader.term(), "{why}");
-            cx.leader.record_event(StoredEvent {
+            tracing::info!(term = %cx.leader.leadership().term(), "{why}");
+            cx.leader.writer().record_event(StoredEvent {
                 cluster_id: cluster.0,
                 ..new_event(EventKind::StorageRecovered, &why)
             });
@@ -162,13 +162,13 @@ impl ImpairmentMonitor {
 
     /// Updates the conditions and gauges, and records an event for each change.
     fn report(&mut self, cx: &Context, clusters: &BTreeMap<ClusterId, Vec<NodeSnapshot>>, now: BootTime) {
-        let (leader, term) = (&cx.leader, cx.leader.term());
+        let (leader, term) = (&cx.leader, cx.leader.leadership().term());
         let mut found: BTreeMap<(Kind, String), &str> = BTreeMap::new();
         for ((cluster, storage), why) in &cx.impairment.outages {
             found.insert((Kind::StorageDown, format!("storage {storage}")), why);
             if self.down.insert((*cluster, storage.clone())) {
                 tracing::warn!(%term, "{why}");
-                leader.record_event(StoredEvent {
+                leader.writer().record_event(StoredEvent {
                     cluster_id: cluster.0,
                     ..new_event(EventKind::StorageDown, why)
                 });
@@ -185,7 +185,7 @@ impl ImpairmentMonitor {
             let is_proven = node.vitals.is_some() && calls.is_none_or(|calls| calls.succeed());
             if fitness == Fitness::Sound && is_proven && self.impaired.remove(&key) {
                 tracing::info!(%term, node = %key, "datanode {} has recovered, and can receive regions again", key.id);
-                leader.record_event(node_event(
+                leader.writer().record_event(node_event(
                     EventKind::NodeRecovered,
                     &key,
                     if calls.is_some() {
@@ -202,7 +202,7 @@ impl ImpairmentMonitor {
             }
             if is_impaired && self.impaired.insert(key) {
                 tracing::warn!(%term, node = %key, "datanode {} is impaired: {}", key.id, node.problems);
-                leader.record_event(node_event(EventKind::NodeImpaired, &key, &node.problems));
+                leader.writer().record_event(node_event(EventKind::NodeImpaired, &key, &node.problems));
             }
             if fitness >= Fitness::FailsRequests {
                 found.insert((Kind::NodeImpaired, key.to_string()), &node.problems);
@@ -219,12 +219,12 @@ impl ImpairmentMonitor {
             }
         }
         self.impaired.retain(|key| leader.nodes().contains_key(key));
-        leader.set_write_health_gauges(impaired, on_probation, stuck);
+        leader.metrics().set_write_health_gauges(impaired, on_probation, stuck);
         for (kind, subject) in self.raised.iter().filter(|raised| !found.contains_key(raised)) {
             leader.metrics().found.clear(*kind, subject);
         }
         for ((kind, subject), what) in &found {
-            leader.raise_condition(*kind, subject, what, now);
+            leader.metrics().found.raise(*kind, subject, what, now);
         }
         self.raised = found.into_keys().collect();
     }
@@ -234,7 +234,7 @@ impl ImpairmentMonitor {
 fn snapshot_nodes(cx: &Context, now: BootTime) -> BTreeMap<ClusterId, Vec<NodeSnapshot>> {
     let mut clusters: BTreeMap<ClusterId, Vec<NodeSnapshot>> = BTreeMap::new();
     for entry in cx.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode) {
-        let contact = cx.leader.contact(&entry, now);
+        let contact = cx.leader.nodes().contact(&entry, now);
         if !matches!(contact, Contact::Heard | Contact::Awaited) {
             continue;
         }

@@ -61,7 +61,7 @@ impl PlacementAudit {
         if let Some(findings) = self.tasks.take_results().pop() {
             self.report(cx, findings, now);
         }
-        let keyspaces = cx.leader.ready_keyspaces();
+        let keyspaces = cx.leader.keyspaces().ready_keyspaces();
         if self.is_running || (now < self.next_at && Arc::ptr_eq(&keyspaces, &self.keyspaces)) {
             return;
         }
@@ -99,7 +99,7 @@ impl PlacementAudit {
             cx.leader.metrics().found.clear(*kind, subject);
         }
         for ((kind, subject), what) in &findings {
-            cx.leader.raise_condition(*kind, subject, what, now);
+            cx.leader.metrics().found.raise(*kind, subject, what, now);
         }
         (self.is_running, self.raised) = (false, findings.into_keys().collect());
     }

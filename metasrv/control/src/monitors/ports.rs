@@ -107,7 +107,7 @@ impl ProbeStart {
     /// Returns whether the leader is overloaded, or has stalled since the start. It may then have missed the response.
     fn is_late(self, leader: &Leader, now: BootTime) -> bool {
         let listened = leader.nodes().silence_clock().elapsed(now).saturating_sub(self.1);
-        (leader.is_shedding() || listened < now.since(self.0))
+        (leader.pacing().is_shedding() || listened < now.since(self.0))
             && Safeguard::LateProbeIsNoEvidence.is_enabled()
     }
 }
@@ -127,7 +127,7 @@ impl PortProber {
     /// Starts the probes that are due and could change the state of a port. If the last search was too recent,
     /// returns the time at which the caller must tick again.
     pub fn tick(&mut self, cx: &Context, now: BootTime) -> Option<BootTime> {
-        if !cx.leader.leadership().fencing().is_relied_on() {
+        if !cx.leader.fencing().is_relied_on() {
             return None;
         }
         if now < self.next_walk {
@@ -138,10 +138,10 @@ impl PortProber {
         self.next_probe.retain(|_, (at, _)| *at > now);
         self.refusals.retain_current(&cx.leader);
         let listening = cx.leader.nodes().silence_clock();
-        let is_shedding = cx.leader.is_shedding();
+        let is_shedding = cx.leader.pacing().is_shedding();
         let datanodes = cx.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode);
         let mut due: Vec<(bool, NodeKey)> = datanodes
-            .filter(|entry| cx.leader.leadership().fencing().is_relied_on_for(&entry.storage))
+            .filter(|entry| cx.leader.fencing().is_relied_on_for(&entry.storage))
             // Only a refusal can count in an overload, and a process that has a stream has not exited.
             .filter(|entry| !is_shedding || !has_stream(entry) || entry.port != ProbeState::Responsive)
             .filter(|entry| {
@@ -330,7 +330,7 @@ impl PortProber {
                 return;
             }
         };
-        tracing::debug!(term = %cx.leader.term(), %node, addr, why, "port probe marked a datanode as lost");
+        tracing::debug!(term = %cx.leader.leadership().term(), %node, addr, why, "port probe marked a datanode as lost");
         cx.leader.control_loop().wake();
     }
 }

@@ -30,7 +30,7 @@ pub fn has_changed(cx: &Context, key: &NodeKey, node: &Node, health: &Health, no
 
 /// Records and logs the datanode's loss or return, if that is still unreported.
 pub fn report_change(cx: &Context, key: &NodeKey, now: BootTime) {
-    let (leader, term) = (&cx.leader, cx.leader.term());
+    let (leader, term) = (&cx.leader, cx.leader.leadership().term());
     let Some(mut node) = leader.nodes().get_mut(key) else { return };
     if !has_changed(cx, key, &node, &leader.nodes().health(&node, &leader.nodes().silence_clock(), now), now)
     {

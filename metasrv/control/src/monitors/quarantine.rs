@@ -25,7 +25,7 @@ impl QuarantineMonitor {
         if now < self.due_at {
             return;
         }
-        let (watched, admitted) = cx.leader.advance_quarantine(now);
+        let (watched, admitted) = cx.leader.quarantine().advance_quarantine(now);
         self.due_at =
             now + INTERVAL + INTERVAL_PER_REGION.saturating_mul(u32::try_from(watched).unwrap_or(u32::MAX));
         for batch in admitted.chunk_by(|(_, one), (_, other)| one == other) {
@@ -37,7 +37,7 @@ impl QuarantineMonitor {
             };
             let (node, regions) = (*entry.key(), batch.iter().filter_map(routed).collect::<Vec<_>>());
             drop(entry);
-            cx.leader.send_open_instruction(&cx.mailbox, &node, &regions);
+            cx.leader.opener().send_open_instruction(&cx.mailbox, &node, &regions);
         }
     }
 }

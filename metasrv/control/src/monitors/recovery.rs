@@ -102,7 +102,7 @@ impl RecoveryMonitor {
         if self.is_running {
             return;
         }
-        if !std::mem::take(&mut cx.leader.recovery().is_round_wanted) && now < self.due_at {
+        if !std::mem::take(&mut cx.leader.recovery().status().is_round_wanted) && now < self.due_at {
             return;
         }
         self.is_running = true;
@@ -111,8 +111,8 @@ impl RecoveryMonitor {
         self.rounds.spawn(&cx.leader, async move {
         let next = run_round(&leader, &mailbox, &mut *progress.lock().await).await;
         let error = next.as_ref().err().cloned().unwrap_or_default();
-        if std::mem::replace(&mut leader.recovery().error, error.clone()) != error && !error.is_empty() {
-            tracing::warn!(term = %leader.term(), error, "the check for restored routes failed; retrying");
+        if std::mem::replace(&mut leader.recovery().status().error, error.clone()) != error && !error.is_empty() {
+            tracing::warn!(term = %leader.leadership().term(), error, "the check for restored routes failed; retrying");
         }
         report_conditions(&leader);
         next.unwrap_or(Some(RETRY_INTERVAL))
@@ -126,8 +126,8 @@ async fn run_round(
     mailbox: &HeartbeatMailbox,
     progress: &mut RecoveryProgress,
 ) -> Result<Option<Duration>, String> {
-    let stored = leader.read_recovery().await.map_err(|error| error.to_string())?;
-    leader.recovery().is_complete = stored.is_none();
+    let stored = leader.recovery().read_recovery().await.map_err(|error| error.to_string())?;
+    leader.recovery().status().is_complete = stored.is_none();
     let mut record = match stored {
         Some(record) => record,
         None => rebuild::first_record(leader).await,
@@ -140,7 +140,7 @@ async fn run_round(
             return Ok(Some(PENDING_INTERVAL));
         }
     } else {
-        leader.recovery().pending = None;
+        leader.recovery().status().pending = None;
         reroute::adopt_copies(leader, &states, &record.value).await.map_err(|error| error.to_string())?;
     }
     let mut marked = if progress.is_released { BTreeMap::new() } else { reshape::marked_routes(leader) };
@@ -153,7 +153,7 @@ async fn run_round(
     progress.is_released = marked.is_empty() && listened > IDLE_INTERVAL.saturating_mul(12);
     let ids: BTreeSet<RegionId> = marked.values().flatten().map(|route| route.id).collect();
     {
-        let mut status = leader.recovery();
+        let mut status = leader.recovery().status();
         status.warnings.clone_from(&record.value.warnings);
         status.held.retain(|region, _| ids.contains(region));
     }
@@ -241,14 +241,14 @@ impl StorageComparison<'_> {
             }
         }
         self.record_compared(warnings).await?;
-        leader.recovery().held.append(&mut outcome.held);
+        leader.recovery().status().held.append(&mut outcome.held);
         let epoch = outcome.next_epoch();
         reshape::release(leader, self.mailbox, outcome.ready, epoch).await.map_err(|error| error.to_string())
     }
 
     /// Serves the snapshot's ranges on a storage that cannot be listed, and warns. Held regions stay held.
     async fn release_unverified(&mut self, mut routes: Vec<MarkedRoute>) -> Result<(), String> {
-        routes.retain(|route| !self.leader.recovery().held.contains_key(&route.id));
+        routes.retain(|route| !self.leader.recovery().status().held.contains_key(&route.id));
         if routes.is_empty() {
             return Ok(());
         }
@@ -337,14 +337,18 @@ impl StorageComparison<'_> {
         if value == self.record.value {
             return Ok(());
         }
-        self.leader.write_recovery(self.record, value, Vec::new()).await.map_err(|error| error.to_string())
+        self.leader
+            .recovery()
+            .write_recovery(self.record, value, Vec::new())
+            .await
+            .map_err(|error| error.to_string())
     }
 }
 
 /// Raises the conditions of held regions and of warnings, and clears those that have ended.
 fn report_conditions(leader: &Leader) {
     let (now, found) = (leader.clock().now(), &leader.metrics().found);
-    let status = leader.recovery();
+    let status = leader.recovery().status();
     match status.held.values().next() {
         Some(why) => found.raise(
             Kind::RestoreHeld,
@@ -392,9 +396,9 @@ async fn confirm_now(
     mailbox: &HeartbeatMailbox,
     request: &ConfirmRestoreRequest,
 ) -> Result<ConfirmRestoreResponse, ControlError> {
-    let record = leader.read_recovery().await;
+    let record = leader.recovery().read_recovery().await;
     let record = record.map_err(|error| ControlError::Refused(format!("cannot read the store: {error}")))?;
-    let reasons = leader.recovery().held.clone();
+    let reasons = leader.recovery().status().held.clone();
     let marked = reshape::marked_routes(leader).into_values().flatten();
     let (held, pending): (Vec<MarkedRoute>, Vec<MarkedRoute>) =
         marked.partition(|route| reasons.contains_key(&route.id));
@@ -420,6 +424,7 @@ async fn confirm_now(
     let rebuild = record.value.rebuild.clone().filter(|_| !waiting);
     let value = RecoveryRecord { warnings: Vec::new(), rebuild, ..record.value.clone() };
     leader
+        .recovery()
         .write_recovery(&mut record, value, vec![event::new_event(EventKind::RestoreConfirmed, &why)])
         .await?;
     Ok(response)

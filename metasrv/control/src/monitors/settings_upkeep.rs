@@ -66,14 +66,15 @@ impl SettingsUpkeep {
         let leader = &cx.leader;
         // A process is recorded just before its first heartbeat counts. That moment still belongs to its
         // restart.
-        let back =
-            |node: &NodeKey| leader.nodes().get(node).filter(|it| leader.contact(it, now) != Contact::Silent);
+        let back = |node: &NodeKey| {
+            leader.nodes().get(node).filter(|it| leader.nodes().contact(it, now) != Contact::Silent)
+        };
         cx.settings.end_restarts(|node| Some(back(node)?.holder.current()?.epoch), now);
         cx.settings.apply_to(&mut cx.brake, now);
-        if let Some((node, change)) = cx.settings.remove_expired(cx.leader.keys(), now) {
+        if let Some((node, change)) = cx.settings.remove_expired(cx.leader.writer().keys(), now) {
             self.commit(cx, change, ReportTarget::Log(event::restart_over(&node)));
         }
-        if let Some(change) = cx.settings.next_renewal(cx.leader.keys(), now, wall_clock_ms()) {
+        if let Some(change) = cx.settings.next_renewal(cx.leader.writer().keys(), now, wall_clock_ms()) {
             self.commit(cx, change, ReportTarget::Nowhere);
         }
         if now >= self.check_at {
@@ -81,7 +82,7 @@ impl SettingsUpkeep {
             self.readmit_returned(cx, now);
             self.remove_automatic(cx);
             for node in cx.settings.excess_decommissioned() {
-                if let Some(change) = cx.settings.delete_node_setting(cx.leader.keys(), node) {
+                if let Some(change) = cx.settings.delete_node_setting(cx.leader.writer().keys(), node) {
                     self.commit(cx, change, ReportTarget::Nowhere);
                 }
             }
@@ -104,10 +105,13 @@ impl SettingsUpkeep {
         let back: Vec<NodeKey> = back.take(MAX_CHANGES_PER_CHECK).collect();
         for node in back {
             let reason = "reconnected after it was decommissioned";
-            let origin = ChangeOrigin { reason, term: cx.leader.term(), now, wall_ms: wall_clock_ms() };
-            let Some(change) = cx.settings.mark_returned(cx.leader.keys(), node, origin) else { continue };
+            let origin =
+                ChangeOrigin { reason, term: cx.leader.leadership().term(), now, wall_ms: wall_clock_ms() };
+            let Some(change) = cx.settings.mark_returned(cx.leader.writer().keys(), node, origin) else {
+                continue;
+            };
             tracing::warn!(
-                term = %cx.leader.term(), %node,
+                term = %cx.leader.leadership().term(), %node,
                 "a decommissioned datanode has reconnected; to give it regions, run `metactl node uncordon {}`",
                 metasrv_leader::node_arguments(&node)
             );
@@ -146,7 +150,7 @@ impl SettingsUpkeep {
         let (set, unset) =
             gone.into_iter().partition::<Vec<_>, _>(|key| cx.settings.node_record(key).is_some());
         for node in set {
-            if let Some(change) = cx.settings.delete_node_setting(cx.leader.keys(), node) {
+            if let Some(change) = cx.settings.delete_node_setting(cx.leader.writer().keys(), node) {
                 self.commit(cx, change, ReportTarget::Nowhere);
             }
         }
@@ -159,8 +163,8 @@ impl SettingsUpkeep {
         }
         let leader = Arc::clone(&cx.leader);
         self.tasks.spawn(&cx.leader, async move {
-        if let Err(error) = leader.remove_departed(&departed).await {
-            tracing::warn!(term = %leader.term(), %error, "failed to remove silent nodes that have no regions; retrying later");
+        if let Err(error) = leader.registrar().remove_departed(&departed).await {
+            tracing::warn!(term = %leader.leadership().term(), %error, "failed to remove silent nodes that have no regions; retrying later");
         }
 None
     });

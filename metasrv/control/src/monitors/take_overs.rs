@@ -46,7 +46,7 @@ impl TakeOverMonitor {
             return;
         }
         self.check_at = now + CHECK_INTERVAL;
-        if now >= self.scan_at && !leader.ready_keyspaces().is_empty() {
+        if now >= self.scan_at && !leader.keyspaces().ready_keyspaces().is_empty() {
             self.scan_at = now + SCAN_INTERVAL;
             for entry in leader.nodes().iter() {
                 for (id, _) in
@@ -61,7 +61,7 @@ impl TakeOverMonitor {
             if finished.len() >= leader.writer().batch_size() {
                 return true;
             }
-            let Some((node, region)) = leader.find_route(*id) else { return false };
+            let Some((node, region)) = leader.nodes().find_route(*id) else { return false };
             let (Some(part), Some(entry)) = (&region.attributes.takes_over, leader.nodes().get(&node)) else {
                 return false;
             };
@@ -89,7 +89,7 @@ impl TakeOverMonitor {
         finished.retain(|edit| view::unclaimed_route(cx, edit.region).is_ok());
         if !finished.is_empty() && !std::mem::replace(&mut self.is_clearing, true) {
             self.tasks.spawn(&cx.leader, async move {
-                if let Err(error) = leader.edit_routes(&finished, Vec::new()).await {
+                if let Err(error) = leader.routes().edit_routes(&finished, Vec::new()).await {
                     tracing::debug!(%error, "failed to clear finished take-overs from their routes; retrying at the next \
                          check");
                 }

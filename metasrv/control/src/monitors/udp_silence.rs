@@ -38,7 +38,7 @@ impl UdpSilence {
         if now < self.due {
             return self.due;
         }
-        if leader.lane_interval().is_none() && leader.metrics().lane_nodes.get() == 0 {
+        if leader.pacing().lane_interval().is_none() && leader.metrics().lane_nodes.get() == 0 {
             return now + TICK_INTERVAL;
         }
         let (listened, metrics) = (leader.nodes().silence_clock().elapsed(now), leader.metrics());
@@ -63,7 +63,11 @@ impl UdpSilence {
         }
         let budget = (left - silent.len(), until);
         for node in silent {
-            let header = Some(wire::response_header(&node, leader.term(), leader.installation()));
+            let header = Some(wire::response_header(
+                &node,
+                leader.leadership().term(),
+                leader.leadership().installation(),
+            ));
             // Ignore a failed push: the node then counts as not responding.
             let _ = mailbox
                 .pushers()

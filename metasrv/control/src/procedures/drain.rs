@@ -55,7 +55,10 @@ impl Action for DrainSpec {
         let DrainSpec { node, reason, leaving, cordon } = *self;
         let total = {
             let entry = cx.leader.nodes().get(&node).filter(|entry| entry.holder.current().is_some());
-            entry.ok_or_else(|| ControlError::NotFound(cx.leader.datanode_not_found(&node)))?.regions.len()
+            entry
+                .ok_or_else(|| ControlError::NotFound(cx.leader.nodes().datanode_not_found(&node)))?
+                .regions
+                .len()
         };
         if node.id == NodeId(0) {
             return Err(ControlError::Refused(format!(
@@ -154,7 +157,7 @@ impl Procedure for DrainRun {
     }
 
     fn on_event(&mut self, cx: &mut Context, event: Event<'_>, now: BootTime) {
-        let (term, id, node) = (cx.leader.term(), self.id(), self.node());
+        let (term, id, node) = (cx.leader.leadership().term(), self.id(), self.node());
         match event {
             Event::Committed(revision) => {
                 if let Some(cordon) = self.cordon.take() {
@@ -244,7 +247,8 @@ impl DrainRun {
     }
 
     fn create(&self, cx: &Context) -> Transaction {
-        let record = Some(StoredProcedure::Drain(self.stored.clone()).to_record(cx.leader.term().0));
+        let record =
+            Some(StoredProcedure::Drain(self.stored.clone()).to_record(cx.leader.leadership().term().0));
         let mut transaction =
             Transaction { record, events: vec![events::drain_begun(&self.stored)], ..Transaction::default() };
         if let Some(cordon) = &self.cordon {
@@ -265,7 +269,7 @@ impl DrainRun {
             return 0;
         }
         let stranded = cx.followers.stranded.get(&self.node()).copied().unwrap_or(0);
-        cx.leader.placements().regions_on(&self.node()).len().saturating_sub(stranded)
+        cx.leader.followers().placements().regions_on(&self.node()).len().saturating_sub(stranded)
     }
 
     /// Returns whether the drain is for a process that was shutting down, and that process has ended.

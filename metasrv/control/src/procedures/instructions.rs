@@ -112,7 +112,8 @@ impl OutgoingInstruction {
     /// Sends an instruction of a procedure and waits for its reply.
     pub async fn send(self, leader: &Leader, mailbox: &HeartbeatMailbox, id: ProcedureId) -> Delivery {
         let OutgoingInstruction { node, command: tell, timeouts } = &self;
-        let trace = Context::from_numbers(leader.installation(), id.0, metasrv_trace::export::is_on());
+        let trace =
+            Context::from_numbers(leader.leadership().installation(), id.0, metasrv_trace::export::is_on());
         let span = tracing::info_span!(
             "instruction", trace_id = Empty, procedure = %id, %node, subject = instruction_name(&tell.instruction)
         );
@@ -134,9 +135,9 @@ async fn deliver(
 ) -> Delivery {
     let mut subject = instruction_name(&tell.instruction);
     let mut instruction =
-        encode_instruction(leader.term().0, tell, route_attributes(leader, &tell.instruction));
+        encode_instruction(leader.leadership().term().0, tell, route_attributes(leader, &tell.instruction));
     if let Instruction::Close { region, .. } = tell.instruction
-        && leader.follower_state(region, node).is_some()
+        && leader.followers().follower_state(region, node).is_some()
     {
         let routed = leader.nodes().route_of(region).and_then(|(routed, _)| leader.nodes().get(&routed));
         match routed.and_then(|routed| routed.follow_target(region)) {
@@ -158,14 +159,14 @@ async fn deliver(
     }
     let mut message = mailbox.new_message(node, subject, Payload::Instruction(instruction));
     message.header = trace.map(|trace| MailboxHeader { tracing_context: trace.to_map() });
-    let header = wire::response_header(node, leader.term(), leader.installation());
+    let header = wire::response_header(node, leader.leadership().term(), leader.leadership().installation());
     let sent = mailbox.send(node, header, message, reply_timeout(&tell.instruction, timeouts)).await;
     let outcome = match &sent {
         Ok(_) => "replied",
         Err(MailboxError::NotSent { .. }) => "not_sent",
         Err(MailboxError::TimedOut { .. }) => "timed_out",
     };
-    leader.count_instruction(subject, outcome);
+    leader.metrics().count_instruction(subject, outcome);
     tracing::debug!(outcome, "told");
     match sent.map(|message| message.payload) {
         Ok(Some(Payload::InstructionReply(reply))) => {
@@ -222,8 +223,8 @@ fn instruction_name(instruction: &Instruction) -> &'static str {
 fn route_attributes(leader: &Leader, instruction: &Instruction) -> RegionTarget {
     let (region, epoch) = region_and_epoch(instruction);
     let leads = leader.nodes().route_of(region).filter(|(_, routed)| *routed == epoch);
-    let target =
-        leads.and_then(|(node, _)| leader.opening_targets(&node, &[Reported { region, epoch }]).pop());
+    let target = leads
+        .and_then(|(node, _)| leader.opener().opening_targets(&node, &[Reported { region, epoch }]).pop());
     target.unwrap_or_default()
 }
 

@@ -49,7 +49,7 @@ impl Procedure for MergeRun {
         let (id, MergeSpec { left, right, reason }) = (self.id, self.spec.clone());
         let run = async move {
             check_take_over(&leader, &mailbox, &right, Some(left.region)).await?;
-            let epoch = leader.merge_regions(&left, &right, &reason).await?;
+            let epoch = leader.routes().merge_regions(&left, &right, &reason).await?;
             notify_node(&leader, &mailbox, &left, &[left.region], epoch);
             Ok(Receipt { id, region: left.region, epoch, ..Receipt::default() })
         };

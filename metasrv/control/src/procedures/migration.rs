@@ -241,20 +241,20 @@ impl Procedure for MigrationRun {
 
     fn finish(&mut self, cx: &mut Context, now: BootTime) -> Result<(), String> {
         let (term, id, region, from, to) =
-            (cx.leader.term(), self.id(), self.region(), self.from(), self.to());
+            (cx.leader.leadership().term(), self.id(), self.region(), self.from(), self.to());
         let result = match &self.end {
             Some(End::Done) => {
                 let took = now.since(self.started_at);
                 tracing::info!(%term, procedure = %id, %region, %from, %to, ?took, "migration done");
                 cx.migration_durations.record(took);
-                cx.leader.count_migration("done");
-                cx.leader.record_migration(region);
+                cx.leader.metrics().count_migration("done");
+                cx.leader.quarantine().record_migration(region);
                 Ok(())
             }
             Some(end @ End::Undone(_)) => {
                 let why = self.explain(&cx.leader, end);
                 tracing::warn!(%term, procedure = %id, %region, %from, %to, %why, "migration undone");
-                cx.leader.count_migration("undone");
+                cx.leader.metrics().count_migration("undone");
                 Err(why)
             }
             None => Err("the migration was aborted".to_owned()),
@@ -312,8 +312,9 @@ impl MigrationRun {
         write: PendingWrite,
         route: Option<RouteChange>,
     ) -> Transaction {
-        let encode =
-            |stored: StoredMigration| Some(StoredProcedure::Migration(stored).to_record(leader.term().0));
+        let encode = |stored: StoredMigration| {
+            Some(StoredProcedure::Migration(stored).to_record(leader.leadership().term().0))
+        };
         let (record, events) = match &write {
             PendingWrite::Create => {
                 (encode(self.initial.clone()), vec![events::migration_begun(&self.initial)])
@@ -363,7 +364,7 @@ impl MigrationRun {
     fn adopt_stored(&mut self, leader: &Leader, stored: Migration, now: BootTime) {
         match (&stored.state, self.stopped_at) {
             (State::Downgrading | State::Pausing, _) => self.stopped_at = Some(now),
-            (State::Upgrading, Some(stopped)) => leader.observe_write_pause(now.since(stopped)),
+            (State::Upgrading, Some(stopped)) => leader.metrics().observe_write_pause(now.since(stopped)),
             _ => {}
         }
         self.work.persisted(stored, now);
@@ -386,7 +387,7 @@ impl MigrationRun {
     fn log_state(&self, leader: &Leader) {
         let (region, from, to) = (self.region(), self.from(), self.to());
         let Migration { id, state, epoch, .. } = self.stored();
-        tracing::info!(term = %leader.term(), procedure = %id, %region, %from, %to, %epoch, state = state_name(state), "migration");
+        tracing::info!(term = %leader.leadership().term(), procedure = %id, %region, %from, %to, %epoch, state = state_name(state), "migration");
     }
 
     /// Returns the current state of the migration.
@@ -439,7 +440,7 @@ impl MigrationRun {
                 // A reachable source is instructed to stop even if the storage would fence it, so that its
                 // in-flight writes succeed.
                 let is_lost = leader.nodes().node_view(&from, this.region, now).is_lost();
-                leader.earliest_release(&from, this.region, this.epoch, is_lost, now)
+                leader.leases().earliest_release(&from, this.region, this.epoch, is_lost, now)
             }
             _ => BootTime::MAX,
         };
@@ -458,7 +459,7 @@ impl MigrationRun {
             replies: self.replies.clone(),
             free_at,
             has_room_for_gap,
-            storage_refuses: leader.can_move_by_fencing(&from, &to, this.region),
+            storage_refuses: leader.leases().can_move_by_fencing(&from, &to, this.region),
         }
     }
 
@@ -471,7 +472,8 @@ impl MigrationRun {
         let withheld = route.is_some() && both().any(|migration| migration.withholds() == route);
         let (from, to, region) = (self.from(), self.to(), self.region());
         let mut kept_open = [from, to].map(|node| both().any(|migration| migration.keeps_open(node.id)));
-        kept_open[0] |= self.stored().state == State::Closing && leader.placements().lists(region, &from);
+        kept_open[0] |=
+            self.stored().state == State::Closing && leader.followers().placements().lists(region, &from);
         let deferred = both().any(|migration| migration.state == State::Pausing);
         if withheld != self.withheld {
             leader.nodes().withhold(&from, region, withheld);

@@ -43,7 +43,8 @@ impl Action for PlannedMove {
         let PlannedMove { region, to, reason, is_by_load } = *self;
         let spec = Box::new(MigrationSpec { region, to: Some(to), reason, drain: None, pins: false });
         let migration = spec.clone().prepare(cx, now)?;
-        let route = cx.leader.placements().contains(region).then(|| cx.leader.nodes().route_of(region));
+        let route =
+            cx.leader.followers().placements().contains(region).then(|| cx.leader.nodes().route_of(region));
         let Some((from, epoch)) = route.flatten() else { return Ok(migration) };
         let target = NodeKey { id: to, ..from };
         let supports = |node| cx.leader.nodes().get(node).is_some_and(|it| it.takes_followers == Some(true));
@@ -52,7 +53,9 @@ impl Action for PlannedMove {
                 "region {region} has followers, which {target:#} does not support"
             )));
         }
-        if !supports(&target) || cx.leader.follower_state(region, &target) == Some(FollowerState::Warm) {
+        if !supports(&target)
+            || cx.leader.followers().follower_state(region, &target) == Some(FollowerState::Warm)
+        {
             return Ok(migration);
         }
         if cx.followers.preloads.contains_key(&region) {
@@ -95,7 +98,7 @@ impl PreloadRun {
         }
         let node = cx.leader.nodes().get(&self.from);
         let keyspace = node.and_then(|node| Some(node.regions.get(&self.region)?.range()?.keyspace_id()));
-        let keyspaces = cx.leader.ready_keyspaces();
+        let keyspaces = cx.leader.keyspaces().ready_keyspaces();
         keyspace.and_then(|id| keyspaces.get(&id)).is_some_and(|it| it.settings.auto() == AutoSharding::On)
     }
 
@@ -104,19 +107,21 @@ impl PreloadRun {
         let PreloadRun { region, from, target, .. } = self;
         let (leader, waited) = (&cx.leader, now.since(self.started_at));
         let epoch = leader.nodes().get(from).and_then(|entry| Some(entry.regions.get(region)?.epoch));
-        if epoch != Some(self.epoch) || cx.claims.is_draining(from) || !leader.placements().contains(*region)
+        if epoch != Some(self.epoch)
+            || cx.claims.is_draining(from)
+            || !leader.followers().placements().contains(*region)
         {
             return Err(format!("region {region} changed while {target:#} was loading it"));
         }
         let is_heard =
-            leader.nodes().get(target).is_some_and(|it| leader.contact(&it, now) == Contact::Heard);
+            leader.nodes().get(target).is_some_and(|it| leader.nodes().contact(&it, now) == Contact::Heard);
         if !is_heard || view::scheduling(cx, target, now).state != SchedulingState::Schedulable {
             return Err(format!("{target:#} no longer accepts regions"));
         }
         if !self.is_still_automatic(cx) {
             return Err("automatic moves were switched off".to_owned());
         }
-        match leader.follower_state(*region, target) {
+        match leader.followers().follower_state(*region, target) {
             Some(FollowerState::Warm) if !view::is_paused(cx, from, now) => Ok(true),
             Some(FollowerState::Failed) => Err(format!("{target:#} failed to load region {region}")),
             None if waited >= PLACEMENT_TIMEOUT => Err(format!("{target:#} cannot follow region {region}")),

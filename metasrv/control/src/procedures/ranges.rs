@@ -39,9 +39,9 @@ pub fn check_ready(cx: &Context, piece: &RangeRegion, now: BootTime) -> Result<(
         )));
     }
     let Some(entry) = cx.leader.nodes().get(node) else {
-        return Err(ControlError::NotFound(cx.leader.datanode_not_found(node)));
+        return Err(ControlError::NotFound(cx.leader.nodes().datanode_not_found(node)));
     };
-    if !cx.leader.is_writable(&entry, *region, now) {
+    if !cx.leader.nodes().is_writable(&entry, *region, now) {
         let why = format!("region {region} is not writable. Run `metactl why region {region}` for the cause");
         return Err(ControlError::Refused(why));
     }
@@ -103,7 +103,7 @@ pub fn notify_node(
     epoch: Epoch,
 ) {
     let opened: Vec<Reported> = regions.iter().map(|region| Reported { region: *region, epoch }).collect();
-    leader.send_open_instruction(mailbox, &piece.node, &opened);
+    leader.opener().send_open_instruction(mailbox, &piece.node, &opened);
 }
 
 pub fn check_split_key(at: &[u8], piece: &RangeRegion) -> Result<(), ControlError> {

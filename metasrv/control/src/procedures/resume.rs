@@ -38,7 +38,7 @@ pub fn resume_all(
     }
     if !decoded.is_empty() {
         let (migrations, drains) = (decoded.len().saturating_sub(drain_sizes.len()), drain_sizes.len());
-        tracing::info!(term = %cx.leader.term(), migrations, drains, "resuming the procedures of earlier terms");
+        tracing::info!(term = %cx.leader.leadership().term(), migrations, drains, "resuming the procedures of earlier terms");
     }
     let resume = |(stored, revision)| match stored {
         StoredProcedure::Migration(stored) => {

@@ -278,7 +278,7 @@ impl ProcedureRunner {
         if let Some(batch) = self.deferred.take_due(migrations, cx.leader.clock().now()) {
             self.send(cx, batch);
         }
-        cx.leader.count_procedures(migrations, cx.claims.count(Kind::Drain));
+        cx.leader.metrics().count_procedures(migrations, cx.claims.count(Kind::Drain));
         due.min(self.deferred.due(migrations))
     }
 
@@ -383,7 +383,7 @@ impl ProcedureRunner {
     ) {
         let Some(run) = self.runs.get_mut(&id) else { return };
         let Some(sent) = run.in_flight.take() else { return };
-        let term = cx.leader.term();
+        let term = cx.leader.leadership().term();
         let result = match result {
             Err(CommitFailure::RecordMissing) if sent.deletes_record => Ok(run.revision),
             result => result,

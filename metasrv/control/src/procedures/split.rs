@@ -96,7 +96,10 @@ impl Procedure for SplitRun {
             (Arc::clone(&cx.leader), Arc::clone(&cx.mailbox), Arc::clone(&self.hint));
         let (id, SplitSpec { piece, at, origin: by, reason }) = (self.id, self.spec.clone());
         let run = async move {
-            leader.check_region_limit(1).map_err(|full| ControlError::Refused(full.to_string()))?;
+            leader
+                .keyspaces()
+                .check_region_limit(1)
+                .map_err(|full| ControlError::Refused(full.to_string()))?;
             let key = match at {
                 SplitPoint::Key(key) => key,
                 SplitPoint::HalfOfLoad => query_split_key(&leader, &mailbox, &piece, false, &hint).await?,
@@ -108,7 +111,7 @@ impl Procedure for SplitRun {
                 ..piece.clone()
             };
             check_take_over(&leader, &mailbox, &right_part, None).await?;
-            let (region, epoch) = leader.split_region(&piece, &key, by, &reason).await?;
+            let (region, epoch) = leader.routes().split_region(&piece, &key, by, &reason).await?;
             notify_node(&leader, &mailbox, &piece, &[piece.region, region], epoch);
             Ok(Receipt { id, region, epoch, key, ..Receipt::default() })
         };
@@ -174,7 +177,7 @@ async fn query_split_key(
         Some(outcome) => {
             let event = hot_key_event(node, *region, outcome.percent, outcome.hot_key.as_ref());
             let refusal = ControlError::Refused(format!("cannot split region {region}: {}", event.why));
-            leader.record_event(event);
+            leader.writer().record_event(event);
             Err(refusal)
         }
         None => Err(ControlError::Refused(format!("{node:#} returned no split key for region {region}"))),

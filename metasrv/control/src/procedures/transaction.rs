@@ -56,11 +56,11 @@ impl Encoded {
     async fn commit(self, leader: &Leader, mailbox: &HeartbeatMailbox) -> Result<i64, CommitFailure> {
         let Encoded { route, writes, events, .. } = self;
         let is_new = writes.first().is_some_and(|record| record.expected_mod_revision == 0);
-        let result = leader.change_routes(route.as_slice(), writes, events).await;
+        let result = leader.routes().change_routes(route.as_slice(), writes, events).await;
         // A region that stays on its datanode cannot be written until the datanode has the new epoch, so send
         // the epoch at once. A new datanode gets it with the instruction to upgrade.
         if let Some(route) = route.filter(|route| result.is_ok() && route.from == route.to) {
-            leader.send_open_instruction(
+            leader.opener().send_open_instruction(
                 mailbox,
                 &route.to,
                 &[Reported { region: route.region, epoch: route.epoch }],
@@ -137,7 +137,7 @@ impl DeferredQueue {
         transaction: Transaction,
     ) -> Option<Batch> {
         let Transaction { record, route, mut writes, events, can_defer } = transaction;
-        let key = leader.keys().procedure(id);
+        let key = leader.writer().keys().procedure(id);
         let change = match record {
             Some(record) => Change::Put { key, value: record::encode(&record) },
             None => Change::Delete { key },

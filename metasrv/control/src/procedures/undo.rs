@@ -94,13 +94,13 @@ impl UndoPlan {
         let leader = &cx.leader;
         let piece = |region: RegionId| {
             view::unclaimed_route(cx, region)?;
-            let found = leader.find_route(region).and_then(|(node, route)| {
+            let found = leader.nodes().find_route(region).and_then(|(node, route)| {
                 Some((
                     RangeRegion { node, region, epoch: route.epoch, range: route.range()?.unpack() },
                     route,
                 ))
             });
-            found.ok_or_else(|| ControlError::NotFound(cx.leader.region_not_found(region)))
+            found.ok_or_else(|| ControlError::NotFound(cx.leader.nodes().region_not_found(region)))
         };
         let finished = || {
             ControlError::Refused(format!("region {id} has just finished its take-over. Repeat the command"))
@@ -193,10 +193,14 @@ impl UndoPlan {
                 ]
             }
         };
-        leader.edit_routes(&edits, self.events(epoch, reason)).await.map_err(ControlError::from)?;
-        tracing::warn!(term = %leader.term(), region = %taker.region, %source, %epoch, reason, "take-over undone");
+        leader.routes().edit_routes(&edits, self.events(epoch, reason)).await.map_err(ControlError::from)?;
+        tracing::warn!(term = %leader.leadership().term(), region = %taker.region, %source, %epoch, reason, "take-over undone");
         for edit in edits.iter().filter(|edit| edit.route.is_some()) {
-            leader.send_open_instruction(mailbox, &edit.node, &[Reported { region: edit.region, epoch }]);
+            leader.opener().send_open_instruction(
+                mailbox,
+                &edit.node,
+                &[Reported { region: edit.region, epoch }],
+            );
         }
         Ok((source, epoch))
     }

@@ -28,8 +28,9 @@ impl Action for UnpinSpec {
         let mut edits = Vec::new();
         for region in self.regions {
             view::unclaimed_route(cx, region)?;
-            let Some((node, route)) = cx.leader.find_route(region) else { continue };
-            let unpinned = route.with_attributes(cx.leader.with_pin(Arc::clone(&route.attributes), false));
+            let Some((node, route)) = cx.leader.nodes().find_route(region) else { continue };
+            let unpinned =
+                route.with_attributes(cx.leader.routes().with_pin(Arc::clone(&route.attributes), false));
             edits.push(RouteEdit { node, region, revision: route.revision, route: Some(unpinned) });
         }
         Ok(Box::new(UnpinRun { id: ProcedureId(cx.leader.writer().new_id()), edits, reason: self.reason }))
@@ -58,7 +59,7 @@ impl Procedure for UnpinRun {
         };
         let events = edits.iter().filter_map(unpinned).collect();
         let run = async move {
-            leader.edit_routes(&edits, events).await?;
+            leader.routes().edit_routes(&edits, events).await?;
             Ok(Receipt { id, ..Receipt::default() })
         };
         Step::Run(run.boxed())

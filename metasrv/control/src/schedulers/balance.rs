@@ -159,9 +159,9 @@ impl BalanceScheduler {
             leader.metrics().found.clear(*kind, subject);
         }
         for ((kind, subject), what) in &warnings {
-            leader.raise_condition(*kind, subject, what, now);
+            leader.metrics().found.raise(*kind, subject, what, now);
         }
-        leader.set_pending_moves_gauge(self.clusters.values().map(|state| state.pending).sum());
+        leader.metrics().set_pending_moves_gauge(self.clusters.values().map(|state| state.pending).sum());
         (self.warnings, self.warn_at) = (warnings, now + WARNING_INTERVAL);
     }
 }

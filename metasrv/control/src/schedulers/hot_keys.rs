@@ -63,7 +63,7 @@ impl HotKeyWatcher {
         for found in self.searches.take_results() {
             self.record_events(&cx.leader, found, now);
         }
-        if now < self.next_search || cx.leader.ready_keyspaces().is_empty() {
+        if now < self.next_search || cx.leader.keyspaces().ready_keyspaces().is_empty() {
             return;
         }
         self.next_search = now + SEARCH_INTERVAL;
@@ -71,9 +71,9 @@ impl HotKeyWatcher {
         self.searches.spawn(&cx.leader, async move {
             // The sharding planner also counts a region as hot above half of the mean.
             let least = (mean_datanode_load(&leader, now) / 2).max(MIN_EVENT_LOAD);
-            let mut regions = leader.hot_regions(None, |_| true, MAX_QUERIED_REGIONS);
+            let mut regions = leader.nodes().hot_regions(None, |_| true, MAX_QUERIED_REGIONS);
             regions.retain(|hot| hot.rates.total() >= least);
-            leader.add_hot_keys(&mailbox, &mut regions).await;
+            leader.nodes().add_hot_keys(&mailbox, &mut regions).await;
             let dominant = regions.into_iter().filter_map(|hot| {
                 let sampled = hot.hot_key.filter(|key| key.percent > UNSPLITTABLE_PERCENT)?;
                 Some(DominantKey { node: hot.node, region: hot.region, keyspace: hot.keyspace?, sampled })
@@ -90,7 +90,7 @@ impl HotKeyWatcher {
             let id = (*keyspace, sampled.key.clone());
             if is_repeated && self.reported.len() < MAX_RECENT_EVENTS && !self.reported.contains_key(&id) {
                 self.reported.insert(id, now);
-                leader.record_event(hot_key_event(node, *region, sampled.percent, Some(sampled)));
+                leader.writer().record_event(hot_key_event(node, *region, sampled.percent, Some(sampled)));
             }
         }
         self.candidates = found;
@@ -110,9 +110,9 @@ impl HotKeyWatcher {
         self.pending_advice += 1;
         let (leader, mailbox) = (Arc::clone(&cx.leader), Arc::clone(&cx.mailbox));
         self.advice.spawn(&cx.leader, async move {
-            let mut regions = leader.hot_regions(keyspace, |_| true, MAX_QUERIED_REGIONS);
-            leader.add_hot_keys(&mailbox, &mut regions).await;
-            let keyspaces = leader.ready_keyspaces();
+            let mut regions = leader.nodes().hot_regions(keyspace, |_| true, MAX_QUERIED_REGIONS);
+            leader.nodes().add_hot_keys(&mailbox, &mut regions).await;
+            let keyspaces = leader.keyspaces().ready_keyspaces();
             for hot in regions {
                 let (Some(known), Some(key)) = (hot.keyspace.and_then(|id| keyspaces.get(&id)), &hot.hot_key)
                 else {
@@ -130,7 +130,7 @@ impl HotKeyWatcher {
 fn mean_datanode_load(leader: &Leader, now: BootTime) -> u64 {
     let (mut sum, mut count) = (0_u64, 0_u64);
     for node in leader.nodes().iter().filter(|node| node.key().role == Role::Datanode) {
-        if leader.contact(&node, now) == Contact::Heard {
+        if leader.nodes().contact(&node, now) == Contact::Heard {
             let [reads, writes, _] = node.throughput.rates_and_size().map(Option::unwrap_or_default);
             (sum, count) = (sum.saturating_add(reads).saturating_add(writes), count + 1);
         }

@@ -68,7 +68,9 @@ impl SchedulerRunner {
             let id = outcome.receipt.id;
             let Some(RunningProposal { slot, token, count_as }) = self.running.remove(&id) else { continue };
             if let Some(label) = count_as {
-                cx.leader.count_sharding(label, if outcome.result.is_ok() { "done" } else { "refused" });
+                cx.leader
+                    .metrics()
+                    .count_sharding(label, if outcome.result.is_ok() { "done" } else { "refused" });
             }
             self.report(
                 slot,
@@ -79,7 +81,7 @@ impl SchedulerRunner {
             );
         }
         for (index, scheduler, plan) in self.plans.take_results() {
-            plan.advised.iter().for_each(|label| cx.leader.count_sharding(label, "advised"));
+            plan.advised.iter().for_each(|label| cx.leader.metrics().count_sharding(label, "advised"));
             tracing::debug!(
                 scheduler = scheduler.name(),
                 proposals = plan.proposals.len(),
@@ -157,7 +159,7 @@ impl SchedulerRunner {
                 false => answer(reply, Err(ControlError::Busy)),
             };
         }
-        let keyspaces = cx.leader.ready_keyspaces();
+        let keyspaces = cx.leader.keyspaces().ready_keyspaces();
         let mut selected: Vec<_> = keyspaces
             .iter()
             .filter(|(_, keyspace)| request.keyspace.is_empty() || request.keyspace == keyspace.name)
@@ -165,7 +167,7 @@ impl SchedulerRunner {
         if selected.is_empty() && !request.keyspace.is_empty() {
             return answer(
                 reply,
-                Err(ControlError::NotFound(cx.leader.keyspace_not_found(&request.keyspace))),
+                Err(ControlError::NotFound(cx.leader.keyspaces().keyspace_not_found(&request.keyspace))),
             );
         }
         selected.sort_unstable_by_key(|(_, keyspace)| &keyspace.name);
@@ -191,14 +193,14 @@ impl SchedulerRunner {
             Ok(id) => {
                 let is_stored = procedures.describe(id).is_some();
                 if let Some(label) = label.filter(|_| is_stored) {
-                    cx.leader.count_sharding(label, "begun");
+                    cx.leader.metrics().count_sharding(label, "begun");
                 }
                 self.running
                     .insert(id, RunningProposal { slot, token, count_as: label.filter(|_| !is_stored) });
             }
             Err(SubmitError::Outdated) => self.report(slot, token, ProposalResult::Skipped),
             Err(SubmitError::Refused(error)) => {
-                label.iter().for_each(|label| cx.leader.count_sharding(label, "refused"));
+                label.iter().for_each(|label| cx.leader.metrics().count_sharding(label, "refused"));
                 self.report(slot, token, ProposalResult::Refused(error.to_string()));
             }
         }

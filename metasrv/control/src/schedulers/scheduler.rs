@@ -119,14 +119,14 @@ impl ClusterView {
         };
         ClusterView {
             leader: Arc::clone(&cx.leader),
-            keyspaces: cx.leader.ready_keyspaces(),
+            keyspaces: cx.leader.keyspaces().ready_keyspaces(),
             clusters: ids.into_iter().map(state).collect(),
             claimed: cx
                 .claims
                 .regions()
                 .into_iter()
                 .chain(cx.followers.preloads.keys().copied())
-                .chain(cx.leader.suspect_regions())
+                .chain(cx.leader.quarantine().suspect_regions())
                 .collect(),
             split_hints,
             balance_mode: cx.settings.balance_mode(),

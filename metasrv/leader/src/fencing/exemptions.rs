@@ -12,10 +12,9 @@ use metasrv_store::store::Change;
 use metasrv_store::store::fenced::{CommitError, Write};
 use tokio::sync::oneshot;
 
-use super::FencingMode;
-use crate::leader::Leader;
-use crate::registrar::original_storage;
-use crate::registrar_request::RegistrarRequest;
+use super::{Fencing, FencingMode};
+use crate::channels::RegistrarRequest;
+use crate::nodes::original_storage;
 
 /// Maximum number of exempt storages, which keeps the fencing record below 300 KB.
 const MAX_EXEMPT_STORAGES: usize = 1_024;
@@ -59,7 +58,7 @@ impl FencingPlan {
     }
 }
 
-impl Leader {
+impl Fencing {
     /// Returns the datanodes of each storage that `is_wanted` selects. Takes one step per datanode.
     pub fn storage_members(&self, is_wanted: impl Fn(&str) -> bool) -> BTreeMap<String, Members> {
         let mut storages: BTreeMap<String, Members> = BTreeMap::new();
@@ -94,20 +93,17 @@ impl Leader {
     /// # Errors
     /// The datanode must be rejected.
     pub fn needs_exemption(&self, storage: &str) -> Result<bool, NotAdmitted> {
-        let fencing = &self.leadership.fencing;
-        match fencing.state() {
+        match self.state() {
             FencingMode::Off => return Ok(false),
             FencingMode::Enabling if !storage.is_empty() => return Err(NotAdmitted::NotYet),
-            _ if fencing.closing.read().as_deref() == Some(storage) => return Err(NotAdmitted::NotYet),
+            _ if self.closing.read().as_deref() == Some(storage) => return Err(NotAdmitted::NotYet),
             _ => {}
         }
-        match admission(storage, fencing.is_exempt(storage), || self.members_of(storage)) {
+        match admission(storage, self.is_exempt(storage), || self.members_of(storage)) {
             Admission::Admit => Ok(false),
             Admission::Reject if storage.is_empty() => Err(NotAdmitted::NoStorage),
             Admission::Reject => Err(NotAdmitted::StorageFences(storage.to_owned())),
-            _ if fencing.record.read().exempt_storages.len() >= MAX_EXEMPT_STORAGES => {
-                Err(NotAdmitted::TooMany)
-            }
+            _ if self.record.read().exempt_storages.len() >= MAX_EXEMPT_STORAGES => Err(NotAdmitted::TooMany),
             Admission::ExemptFirst => Ok(true),
         }
     }
@@ -115,12 +111,7 @@ impl Leader {
     /// Has the registrar exempt a storage if that is safe, and waits up to `timeout` for it.
     pub async fn request_exemption(&self, storage: &str, timeout: Duration) {
         let (done, ended) = oneshot::channel();
-        if self
-            .writer
-            .registrar
-            .try_send(RegistrarRequest::Exempt { storage: storage.to_owned(), done })
-            .is_ok()
-        {
+        if self.registrar.try_send(RegistrarRequest::Exempt { storage: storage.to_owned(), done }).is_ok() {
             // The caller checks the result with `needs_exemption`.
             let _ = tokio::time::timeout(timeout, ended).await;
         }
@@ -129,47 +120,45 @@ impl Leader {
     /// Has the registrar end a storage's exemption if that is safe.
     pub fn request_end_of_exemption(&self, storage: String) {
         // If the queue is full, the next check repeats the request.
-        drop(self.writer.registrar.try_send(RegistrarRequest::EndExemption(storage)));
+        drop(self.registrar.try_send(RegistrarRequest::EndExemption(storage)));
     }
 
     pub(crate) async fn exempt(&self, storage: String) -> Result<(), CommitError> {
-        let fencing = &self.leadership.fencing;
-        if !fencing.begin_change() {
+        if !self.begin_change() {
             return Ok(());
         }
         let mut result = Ok(());
         if self.needs_exemption(&storage) == Ok(true) {
-            tracing::info!(term = %self.leadership.term, storage, "exempting a storage from fencing mode, because it does not fence");
+            tracing::info!(term = %self.leadership.term(), storage, "exempting a storage from fencing mode, because it does not fence");
             result = self.store_exemptions(|exempt| exempt.push(storage)).await;
         }
-        fencing.end_change();
+        self.end_change();
         result
     }
 
     pub(crate) async fn end_exemption(&self, storage: String) -> Result<(), CommitError> {
-        let fencing = &self.leadership.fencing;
-        if !fencing.begin_change() {
+        if !self.begin_change() {
             return Ok(());
         }
         let mut result = Ok(());
-        *fencing.closing.write() = Some(storage.clone());
-        if fencing.is_exempt(&storage) && self.members_of(&storage).may_end_exemption() {
-            tracing::info!(term = %self.leadership.term, storage, "ending a storage's exemption from fencing mode");
+        *self.closing.write() = Some(storage.clone());
+        if self.is_exempt(&storage) && self.members_of(&storage).may_end_exemption() {
+            tracing::info!(term = %self.leadership.term(), storage, "ending a storage's exemption from fencing mode");
             result = self.store_exemptions(|exempt| exempt.retain(|it| *it != storage)).await;
         }
-        *fencing.closing.write() = None;
-        fencing.end_change();
+        *self.closing.write() = None;
+        self.end_change();
         result
     }
 
     async fn store_exemptions(&self, change: impl FnOnce(&mut Vec<String>)) -> Result<(), CommitError> {
-        let fencing = &self.leadership.fencing;
-        let mut stored = fencing.record.read().clone();
+        let mut stored = self.record.read().clone();
         change(&mut stored.exempt_storages);
-        let change = Change::Put { key: self.writer.keys.fencing(), value: record::encode_fencing(&stored) };
+        let change =
+            Change::Put { key: self.writer.keys().fencing(), value: record::encode_fencing(&stored) };
         let revision =
-            self.writer.commit(vec![Write { change, expected_mod_revision: fencing.revision() }]).await?;
-        fencing.set_stored(Some(stored), revision);
+            self.writer.commit(vec![Write { change, expected_mod_revision: self.revision() }]).await?;
+        self.set_stored(Some(stored), revision);
         Ok(())
     }
 }

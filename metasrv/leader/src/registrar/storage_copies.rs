@@ -27,12 +27,9 @@ use metasrv_core::detector::Health;
 use metasrv_core::id::{Incarnation, NodeKey};
 use metasrv_core::time::BootTime;
 
-use crate::leader::Leader;
-use crate::node_state::{Node, StorageInstances};
-use crate::registrar_request::RegistrarRequest;
-
-/// Separates the original storage id from the instance in the derived id of a copy.
-const COPY_MARK: &str = "+copy@";
+use super::Registrar;
+use crate::channels::RegistrarRequest;
+use crate::nodes::{Node, derived_id, original_id};
 
 /// Minimum time after a new process's arrival for another node's heartbeat to prove that node alive. An
 /// earlier heartbeat may have waited in a queue.
@@ -40,7 +37,7 @@ const QUEUE_MARGIN: Duration = Duration::from_millis(100);
 
 /// A process that is waiting to be recorded, with the storage that it reports.
 #[derive(Clone, Copy)]
-pub(super) struct NewProcess<'a> {
+pub(crate) struct NewProcess<'a> {
     pub node: NodeKey,
     pub process: Incarnation,
     pub storage: &'a str,
@@ -57,41 +54,7 @@ struct CopyEvidence {
     has_rival: bool,
 }
 
-fn derived_id(storage: &str, instance: &str) -> Arc<str> {
-    format!("{storage}{COPY_MARK}{instance}").into()
-}
-
-/// Returns the original storage id if `storage` is the derived id of a copy.
-fn original_id(storage: &str) -> Option<&str> {
-    storage.split_once(COPY_MARK).map(|(original, _)| original)
-}
-
-/// Returns the id that the datanodes of a storage report.
-pub(crate) fn original_storage(storage: &str) -> &str {
-    original_id(storage).unwrap_or(storage)
-}
-
-impl Node {
-    /// Returns the storage instance of the recorded process. Empty if there is none or it is unknown.
-    pub fn storage_instance(&self) -> &str {
-        self.instances.as_ref().map_or("", |instances| &instances.recorded)
-    }
-
-    /// Sets the storage instance of the recorded process.
-    pub(crate) fn set_storage_instance(&mut self, instance: &str) {
-        let instances =
-            || Box::new(StorageInstances { recorded: instance.to_owned(), ..StorageInstances::default() });
-        self.instances = (!instance.is_empty()).then(instances);
-    }
-
-    /// Returns whether a process on another instance waits to replace the recorded one. The node's heartbeats are then those of that process.
-    fn changes_instance(&self) -> bool {
-        self.holder.newest() != self.holder.current()
-            && self.instances.as_ref().is_some_and(|instances| instances.successor != instances.recorded)
-    }
-}
-
-impl Leader {
+impl Registrar {
     /// Returns the storage id under which to record a process. Returns `None` if that is not decided yet, and
     /// the process's next heartbeat retries.
     pub(super) fn resolve_storage_id(&self, newcomer: NewProcess<'_>, now: BootTime) -> Option<Arc<str>> {
@@ -100,10 +63,10 @@ impl Leader {
             return Some(storage.into());
         }
         let as_copy = derived_id(storage, instance);
-        if self.nodes.storages.has_storage(&as_copy) {
+        if self.storages.has_storage(&as_copy) {
             return Some(as_copy);
         }
-        if self.nodes.storages.has_instance(storage, instance) {
+        if self.storages.has_instance(storage, instance) {
             return Some(storage.into());
         }
         let is_copy =
@@ -130,7 +93,7 @@ impl Leader {
 
     fn collect_copy_evidence(&self, newcomer: NewProcess<'_>, now: BootTime) -> CopyEvidence {
         let (listening, mut evidence) = (self.nodes.silence_clock(), CopyEvidence::default());
-        for key in self.nodes.storages.nodes(newcomer.storage).iter().filter(|key| **key != newcomer.node) {
+        for key in self.storages.nodes(newcomer.storage).iter().filter(|key| **key != newcomer.node) {
             let Some(other) = self.nodes.get(key).filter(|other| !other.changes_instance()) else { continue };
             let is_lost = matches!(self.nodes.health(&other, &listening, now), Health::Lost { .. });
             evidence.has_rival |= !is_lost && !other.is_dead();
@@ -158,7 +121,7 @@ impl Leader {
                     "the datanode has a copy of storage {original}: another live datanode reported the \
                      same id on a different file system. No region moves between the two"
                 );
-                self.raise_condition(Kind::StorageCopied, &entry.key().to_string(), &what, now);
+                self.metrics.found.raise(Kind::StorageCopied, &entry.key().to_string(), &what, now);
                 continue;
             }
             let instances = live.entry(Arc::clone(&entry.storage)).or_default();
@@ -176,11 +139,7 @@ impl Leader {
                 for (process, node) in sharers.processes {
                     let storage = derived_id(&storage, &instance);
                     // If the queue is full, the next check repeats the request.
-                    drop(self.writer.registrar.try_send(RegistrarRequest::RenameStorage {
-                        node,
-                        process,
-                        storage,
-                    }));
+                    drop(self.requests.try_send(RegistrarRequest::RenameStorage { node, process, storage }));
                 }
             }
         }

@@ -22,7 +22,7 @@ fn one_region(on: Option<u64>) -> NewRegions<'static> {
 }
 
 fn send_heartbeat(leader: &Leader, id: u64) {
-    leader.on_heartbeat(&node(id), Some(process(7)), "h:1", None, leader.clock().now(), 1);
+    leader.reports().on_heartbeat(&node(id), Some(process(7)), "h:1", None, leader.clock().now(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -31,7 +31,7 @@ async fn nodes_that_the_leader_before_knew_are_waited_for() {
     let pushers = Pushers::default();
     let (first, _tasks) = lead(&store).await;
     let began = first.clock().now();
-    first.wait_for_known_nodes(&pushers, &one_region(None)).await;
+    first.routes().wait_for_known_nodes(&pushers, &one_region(None)).await;
     assert_eq!(first.clock().now(), began, "nobody is known");
     for id in [1, 2] {
         assert_eq!(identify(&first, id, 7).await, ProcessStatus::Current);
@@ -49,14 +49,14 @@ async fn nodes_that_the_leader_before_knew_are_waited_for() {
         pushed
     };
     let named = one_region(Some(1));
-    let (_pushed, ()) = tokio::join!(comes, second.wait_for_known_nodes(&pushers, &named));
+    let (_pushed, ()) = tokio::join!(comes, second.routes().wait_for_known_nodes(&pushers, &named));
     let waited = second.clock().now().since(began);
     assert!((500..600).contains(&waited.as_millis()), "{waited:?}");
     // Node 2 never reconnects.
-    second.wait_for_known_nodes(&pushers, &one_region(None)).await;
+    second.routes().wait_for_known_nodes(&pushers, &one_region(None)).await;
     let waited = second.clock().now().since(began);
     assert!((1_500..3_600).contains(&waited.as_millis()), "{waited:?}");
     let before = second.clock().now();
-    second.wait_for_known_nodes(&pushers, &one_region(Some(1))).await;
+    second.routes().wait_for_known_nodes(&pushers, &one_region(Some(1))).await;
     assert_eq!(second.clock().now(), before, "it is there");
 }

@@ -8,14 +8,14 @@ use super::*;
 const NODES: u64 = 1_000;
 
 fn send_heartbeat(leader: &Leader, id: u64, addr: &str) {
-    leader.on_heartbeat(&node(id), Some(process(7)), addr, None, leader.clock().now(), 1);
+    leader.reports().on_heartbeat(&node(id), Some(process(7)), addr, None, leader.clock().now(), 1);
 }
 
 /// Counts the stored lease records that were written in the leader's term.
 async fn count_term_leases(store: &MemoryStore, leader: &Leader) -> usize {
     let page = store.list(&keys().leases()).await.unwrap();
     let leases = page.records.iter().map(|record| decode::<NodeLeaseRecord>(record).unwrap());
-    leases.filter(|lease| lease.term == leader.term().0).count()
+    leases.filter(|lease| lease.term == leader.leadership().term().0).count()
 }
 
 #[tokio::test(start_paused = true)]
@@ -47,16 +47,16 @@ async fn inherited_leases_are_written_over_a_region_lease() {
 async fn a_large_fleet_rewrites_unchanged_leases_and_lists_statistics_less_often() {
     let store = Arc::new(MemoryStore::default());
     let (leader, _tasks) = lead(&store).await;
-    leader.set_fleet_size(250, 250);
-    assert_eq!(leader.stats_interval(), Duration::ZERO);
-    leader.set_fleet_size(3_000, 3_000);
-    assert_eq!(leader.stats_interval(), leader.nodes().heartbeat_interval() * 10);
+    leader.pacing().set_fleet_size(250, 250);
+    assert_eq!(leader.pacing().stats_interval(), Duration::ZERO);
+    leader.pacing().set_fleet_size(3_000, 3_000);
+    assert_eq!(leader.pacing().stats_interval(), leader.nodes().heartbeat_interval() * 10);
 
     assert_eq!(identify(&leader, 1, 7).await, ProcessStatus::Current);
     let (mut last_revision, mut writes) = (0, Vec::new());
     for addr in ["h:1", "h:1", "h:1", "h:1", "h:2", "h:2"] {
         send_heartbeat(&leader, 1, addr);
-        tokio::time::sleep(leader.leadership().timing.region_lease).await;
+        tokio::time::sleep(leader.leadership().timing().region_lease).await;
         let revision = store.get(&keys().lease(&node(1))).await.unwrap().unwrap().mod_revision;
         writes.push(std::mem::replace(&mut last_revision, revision) != revision);
     }

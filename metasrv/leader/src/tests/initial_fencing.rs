@@ -14,7 +14,7 @@ use crate::{Candidate, FencingMode};
 /// Starts a term on a new replica, and returns its fencing mode.
 async fn lead(store: &Arc<MemoryStore>, initial_fencing: bool) -> FencingMode {
     let prepared = win(store, Candidate { initial_fencing, ..candidate(store) }).await.unwrap();
-    prepared.lead(BootTime::ZERO).leader.leadership().fencing().state()
+    prepared.lead(BootTime::ZERO).leader.fencing().state()
 }
 
 async fn events(store: &MemoryStore) -> Vec<(String, String)> {

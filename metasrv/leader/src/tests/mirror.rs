@@ -24,11 +24,11 @@ use tokio::task::JoinHandle;
 
 use crate::Leader;
 
-pub(super) fn keys() -> Keys {
+pub(crate) fn keys() -> Keys {
     Keys::new("/m")
 }
 
-pub(super) fn node(id: u64) -> NodeKey {
+pub(crate) fn node(id: u64) -> NodeKey {
     NodeKey::datanode(ClusterId(0), NodeId(id))
 }
 
@@ -54,7 +54,7 @@ pub(super) enum WatchBehavior {
 }
 
 /// An in-memory store with a watch whose behaviour the test controls.
-pub(super) struct WatchedStore {
+pub(crate) struct WatchedStore {
     pub(super) store: Mutex<Arc<MemoryStore>>,
     behavior: AtomicU8,
     pub(super) lists: AtomicUsize,
@@ -62,11 +62,11 @@ pub(super) struct WatchedStore {
 }
 
 impl WatchedStore {
-    pub(super) fn store(&self) -> Arc<MemoryStore> {
+    pub(crate) fn store(&self) -> Arc<MemoryStore> {
         Arc::clone(&self.store.lock())
     }
 
-    pub(super) fn set_behavior(&self, manner: WatchBehavior) {
+    pub(crate) fn set_behavior(&self, manner: WatchBehavior) {
         self.behavior.store(manner as u8, Ordering::SeqCst);
     }
 
@@ -74,14 +74,14 @@ impl WatchedStore {
         self.behavior.load(Ordering::SeqCst)
     }
 
-    pub(super) async fn write(&self, change: Change) -> i64 {
+    pub(crate) async fn write(&self, change: Change) -> i64 {
         match self.store().commit(Txn { compares: vec![], changes: vec![change] }).await {
             Ok(Outcome::Done { revision }) => revision,
             other => panic!("{other:?}"),
         }
     }
 
-    pub(super) async fn route(&self, region: u64) -> i64 {
+    pub(crate) async fn route(&self, region: u64) -> i64 {
         self.write(Change::Put { key: keys().region(RegionId(region)), value: route(region, 1) }).await
     }
 }
@@ -173,7 +173,7 @@ impl Watch for PollingWatch {
     }
 }
 
-pub(super) struct MirrorFixture {
+pub(crate) struct MirrorFixture {
     pub(super) watched: Arc<WatchedStore>,
     pub(super) mirror: Mirror,
     clock: Arc<VirtualClock>,
@@ -189,7 +189,7 @@ impl Drop for MirrorFixture {
 }
 
 impl MirrorFixture {
-    pub(super) fn new() -> MirrorFixture {
+    pub(crate) fn new() -> MirrorFixture {
         let watched = Arc::new(WatchedStore {
             store: Mutex::default(),
             behavior: AtomicU8::new(WatchBehavior::Good as u8),
@@ -205,16 +205,16 @@ impl MirrorFixture {
         MirrorFixture { watched, mirror, clock, metrics, leader: sender, running }
     }
 
-    pub(super) fn restarts(&self, reason: &str) -> u64 {
+    pub(crate) fn restarts(&self, reason: &str) -> u64 {
         self.metrics.mirror_restarts.with_label_values(&[reason]).get()
     }
 
-    pub(super) fn routes(&self) -> Option<usize> {
+    pub(crate) fn routes(&self) -> Option<usize> {
         self.mirror.with_state(MirroredState::regions).map(|(regions, _)| regions)
     }
 
     /// Waits until the mirror has `routes` routes. Returns the elapsed virtual time.
-    pub(super) async fn wait_for_routes(&self, routes: usize) -> Duration {
+    pub(crate) async fn wait_for_routes(&self, routes: usize) -> Duration {
         let since = tokio::time::Instant::now();
         while self.routes() != Some(routes) {
             assert!(since.elapsed() < Duration::from_secs(60), "{:?} routes, not {routes}", self.routes());

@@ -17,10 +17,10 @@ async fn only_the_recorded_process_is_told_to_open_regions() {
     for (epoch, standing) in [(7, ProcessStatus::Current), (8, ProcessStatus::Waiting)] {
         assert_eq!(identify(&leader, 1, epoch).await, standing);
         // Grant a lease, so that the next process has to wait for it to expire.
-        leader.grant(&node(1), process(epoch), reported(1..2, 3));
+        leader.leases().grant(&node(1), process(epoch), reported(1..2, 3));
         let (sender, pushed) = flume::bounded(4);
         let _registered = pushers.register(node(1), process(epoch), sender);
-        leader.send_open_instruction(&mailbox, &node(1), &reported(1..2, 3));
+        leader.opener().send_open_instruction(&mailbox, &node(1), &reported(1..2, 3));
         let payload = pushed.try_recv().ok().and_then(|pushed| pushed.mailbox_message?.payload);
         let told = matches!(payload, Some(Payload::Instruction(_)));
         assert_eq!(told, standing == ProcessStatus::Current, "process {epoch}");

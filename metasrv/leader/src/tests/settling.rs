@@ -28,7 +28,7 @@ async fn a_leader_waits_by_every_record_and_then_deletes_them() {
     let (leader, _tasks) = lead(&store).await;
     let began = leader.clock().now();
     assert_eq!(
-        (leader.term(), leader.leadership().old_leases_expired_at()),
+        (leader.leadership().term(), leader.leadership().old_leases_expired_at()),
         (Term(2_501), BootTime::MAX),
         "unknown"
     );
@@ -41,7 +41,7 @@ async fn a_leader_waits_by_every_record_and_then_deletes_them() {
     assert_eq!(recorded(&store).await, [2_501]);
     let (next, _tasks) = lead(&store).await;
     let wait = next.leadership().old_leases_remaining(next.clock().now());
-    assert_eq!(wait, next.timing().takeover_wait(), "for this one alone");
+    assert_eq!(wait, next.leadership().timing().takeover_wait(), "for this one alone");
 }
 
 /// Checks that a node cannot exhaust the terms by reporting ever higher ones.
@@ -49,21 +49,21 @@ async fn a_leader_waits_by_every_record_and_then_deletes_them() {
 async fn a_term_that_follows_a_raise_believes_the_next_one_when_it_is_settled() {
     let store = Arc::new(MemoryStore::default());
     let (first, _tasks) = lead(&store).await;
-    first.observe_term(Term(500));
+    first.writer().observe_term(Term(500));
     first.writer().superseded().await;
     first.end();
     let (second, _tasks) = lead(&store).await;
-    assert_eq!(second.term(), Term(501));
+    assert_eq!(second.leadership().term(), Term(501));
     let counter =
         async || stored::<metasrv_proto::admin::CounterRecord>(&store, keys().term_current()).await.value;
-    second.observe_term(Term(900));
+    second.writer().observe_term(Term(900));
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(counter().await, 501);
     tokio::time::sleep(second.leadership().old_leases_remaining(second.clock().now())).await;
-    second.observe_term(Term(u64::MAX));
+    second.writer().observe_term(Term(u64::MAX));
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(counter().await, 501, "no use leads there");
-    second.observe_term(Term(900));
+    second.writer().observe_term(Term(900));
     second.writer().superseded().await;
     assert_eq!(counter().await, 900);
 }
@@ -110,7 +110,7 @@ async fn a_hand_over_does_not_wait_for_a_write_without_an_answer() {
     tokio::time::sleep(leader.leadership().old_leases_remaining(now) + Duration::from_secs(1)).await;
 
     let asked = leader.clock().now();
-    let (fence, own) = leader.resignation_record().await;
+    let (fence, own) = leader.writer().resignation_record().await;
     assert!(own.is_none() && leader.clock().now().since(asked) < Duration::from_secs(1));
     leader.end();
     store.is_silent.store(false, Ordering::SeqCst);

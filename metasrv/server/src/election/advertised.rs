@@ -118,7 +118,7 @@ impl AdvertisedAddress {
                 continue;
             }
             let leading = leader.borrow().clone();
-            let answered = leading.as_ref().map_or(0, |leader| leader.heartbeat_count());
+            let answered = leading.as_ref().map_or(0, |leader| leader.reports().heartbeat_count());
             let hears_nodes = answered > std::mem::replace(&mut heartbeats, answered);
             let members = view.borrow().members.clone();
             let verdict = match (called, leading) {
@@ -126,7 +126,7 @@ impl AdvertisedAddress {
                     Reachability::Unreachable("another process responds at that address".to_owned())
                 }
                 (SelfCheckResult::NoResponse(why), Some(leader)) if !hears_nodes => {
-                    self.check_via_standbys(&peers, &members, leader.term(), why).await
+                    self.check_via_standbys(&peers, &members, leader.leadership().term(), why).await
                 }
                 (SelfCheckResult::NoResponse(why), None) if !self.is_reachable() => {
                     Reachability::Unreachable(format!("no process responds at that address: {why}"))

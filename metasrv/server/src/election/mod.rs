@@ -163,7 +163,7 @@ impl Elector {
     /// Returns the current health inputs for the state machine. While this replica leads, only a probe reply
     /// that carries its term counts as proof of health. Probes wait behind a backlog, so progress through one counts too.
     fn vitals(&self) -> Vitals {
-        let leading = self.leading.as_ref().map(|(leader, _)| leader.term());
+        let leading = self.leading.as_ref().map(|(leader, _)| leader.leadership().term());
         let answer = *self.vitals.probe_replies.borrow();
         let proof = answer.filter(|answer| leading.is_none() || answer.term == leading);
         let progress =
@@ -450,7 +450,7 @@ impl Elector {
             Some((leader, _)) => {
                 leader.end();
                 self.leader_tx.send_replace(None);
-                tracing::warn!(term = %leader.term(), why, "stepping down");
+                tracing::warn!(term = %leader.leadership().term(), why, "stepping down");
             }
             None => self.candidate.metrics.elections.with_label_values(&["lost"]).inc(),
         }
@@ -463,7 +463,7 @@ impl Elector {
             let answered = answered;
             let (own, tasks) = match leading {
                 Some((leader, tasks)) => {
-                    let (_, own) = leader.resignation_record().await;
+                    let (_, own) = leader.writer().resignation_record().await;
                     (own, tasks)
                 }
                 None => (None, JoinSet::new()),
@@ -482,7 +482,7 @@ impl Elector {
         let (candidate, sender, seen) = (self.candidate.clone(), self.sender.clone(), self.leader_tx.clone());
         let mut view = self.vitals.view.clone();
         self.calls.spawn(async move {
-            let term = leader.term();
+            let term = leader.leadership().term();
             tracing::info!(%term, "handing leadership over");
             // Flush and close the write queue while still granting leases. This keeps the flush out of the
             // gap between the last grant and the resignation.
@@ -493,7 +493,7 @@ impl Elector {
             if carried(Rule::StopsGrantingFirst, true, || false) {
                 leader.leadership().stop_granting();
             }
-            let (fence, own) = leader.resignation_record().await;
+            let (fence, own) = leader.writer().resignation_record().await;
             resign_and_log(&candidate, &fence, own, next).await;
             candidate.metrics.step_downs.with_label_values(&["handed_over"]).inc();
             let _ = sender.send(ElectorMessage::Event(Event::HandedOver(attempt))).await;
@@ -546,7 +546,7 @@ async fn prepare_next_term(candidate: &Candidate, leader: &Leader) -> Option<Nex
         Ok(Err(why)) => why.to_string(),
         Err(_) => format!("the store did not respond within {PREPARE_TIMEOUT:?}"),
     };
-    tracing::info!(term = %leader.term(), why, "cannot prepare the next term; the successor will begin it");
+    tracing::info!(term = %leader.leadership().term(), why, "cannot prepare the next term; the successor will begin it");
     None
 }
 

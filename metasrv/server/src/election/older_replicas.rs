@@ -27,8 +27,7 @@ pub async fn watch(
     view: watch::Receiver<ElectionView>,
 ) {
     loop {
-        let is_demanded =
-            leader.borrow().as_ref().is_some_and(|leader| leader.leadership().fencing().is_required());
+        let is_demanded = leader.borrow().as_ref().is_some_and(|leader| leader.fencing().is_required());
         let members = if is_demanded { view.borrow().members.clone() } else { Vec::new() };
         for older in members.iter().filter(|member| !member.knows_fencing) {
             let what = format!(
@@ -37,10 +36,8 @@ pub async fn watch(
             );
             metrics.found.raise(Kind::ReplicaTooOld, &older.name, &what, clock.now());
         }
-        let has_exemptions = leader
-            .borrow()
-            .as_ref()
-            .is_some_and(|it| !it.leadership().fencing().exempt_storages().is_empty());
+        let has_exemptions =
+            leader.borrow().as_ref().is_some_and(|it| !it.fencing().exempt_storages().is_empty());
         for older in members.iter().filter(|it| has_exemptions && it.knows_fencing && !it.knows_exemptions) {
             let what =
                 format!("version {} cannot lead while a storage is exempt from fencing mode", older.version);

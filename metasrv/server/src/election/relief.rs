@@ -50,7 +50,7 @@ async fn report(
         let lag = lags.own.latest().max(lags.own.peak());
         let has_progressed = std::mem::replace(&mut reported, lags.progress_at) < lags.progress_at;
         let is_due = lag >= BEHIND && has_progressed && Safeguard::SlowLeaderGetsTime.is_enabled();
-        let Some(term) = leader.borrow().as_ref().map(|leader| leader.term()) else { continue };
+        let Some(term) = leader.borrow().as_ref().map(|leader| leader.leadership().term()) else { continue };
         if is_due && election.check_responsive(lag).is_ok() {
             let standbys = view.borrow().other_addrs();
             let reports = standbys.iter().map(|addr| report_progress(&candidate.peers, addr, term, lag));
@@ -69,7 +69,8 @@ async fn relieve(
     let (mut relief, Candidate { clock, metrics, peers, .. }) = (Relief::default(), candidate);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let (now, own_term) = (clock.now(), leader.borrow().as_ref().map(|leader| leader.term()));
+        let (now, own_term) =
+            (clock.now(), leader.borrow().as_ref().map(|leader| leader.leadership().term()));
         if own_term.is_some() {
             metrics.lags.update(|lags| lags.leader = lags.own.peak());
         }

@@ -29,7 +29,7 @@ pub(super) fn check_keyspace(
 
 /// Checks that fencing mode admits a datanode that does not fence. Changes nothing.
 pub(super) fn check_unfenced(leader: &Leader, storage: &str) -> Result<(), Status> {
-    match leader.needs_exemption(storage).map_err(refusal)? {
+    match leader.fencing().needs_exemption(storage).map_err(refusal)? {
         true => Err(refusal(NotAdmitted::NotYet)),
         false => Ok(()),
     }
@@ -45,11 +45,11 @@ fn refusal(why: NotAdmitted) -> Status {
 impl ReplicaState {
     /// Admits a datanode that does not fence. In fencing mode, exempts its storage first if necessary.
     pub(super) async fn admit_unfenced(&self, leader: &Leader, storage: &str) -> Result<(), Status> {
-        if !leader.needs_exemption(storage).map_err(refusal)? {
+        if !leader.fencing().needs_exemption(storage).map_err(refusal)? {
             return Ok(());
         }
         self.require_exemption_support()?;
-        Box::pin(leader.request_exemption(storage, EXEMPTION_TIMEOUT)).await;
+        Box::pin(leader.fencing().request_exemption(storage, EXEMPTION_TIMEOUT)).await;
         check_unfenced(leader, storage)
     }
 

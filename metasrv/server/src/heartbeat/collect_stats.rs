@@ -85,7 +85,7 @@ impl HeartbeatHandler for CollectStatsHandler {
         }
         if let (Some(leader), Some(process)) = (context.leader, context.process) {
             let units = stat.rcus.saturating_add(stat.wcus);
-            leader.record_loads(&context.node, process, units, &request.region_stats, context.now);
+            leader.reports().record_loads(&context.node, process, units, &request.region_stats, context.now);
         }
         accumulator.stat = Some(stat);
         Ok(HandleControl::Continue)

@@ -250,7 +250,11 @@ impl HeartbeatHandlerGroup {
     ) -> Result<HeartbeatResponse, HandlerError> {
         let mut accumulator = HeartbeatAccumulator::default();
         if let Some(leader) = context.leader {
-            accumulator.header = wire::response_header(&context.node, leader.term(), leader.installation());
+            accumulator.header = wire::response_header(
+                &context.node,
+                leader.leadership().term(),
+                leader.leadership().installation(),
+            );
         }
         for named in self.handlers.iter().filter(|named| named.handler.is_acceptable(context.node.role)) {
             if named.handler.handle(request, context, &mut accumulator)? == HandleControl::Done {
@@ -292,7 +296,7 @@ impl HeartbeatHandler for CheckLeaderHandler {
 /// Returns `Continue` if this replica currently leads. Otherwise sets a `NOT_LEADER` error and the leader
 /// hint in the header, and returns `Done`.
 pub(super) fn check_leadership(context: &Context, accumulator: &mut HeartbeatAccumulator) -> HandleControl {
-    if context.leader.is_some_and(|leader| leader.leads(context.clock.now())) {
+    if context.leader.is_some_and(|leader| leader.leadership().leads(context.clock.now())) {
         return HandleControl::Continue;
     }
     let known = context.leader_hint.leader();
@@ -336,7 +340,7 @@ impl HeartbeatHandler for KeepLeaseHandler {
         let (Some(leader), Some(peer)) = (context.leader, &request.peer) else {
             return Ok(HandleControl::Continue);
         };
-        leader.on_heartbeat(
+        leader.reports().on_heartbeat(
             &context.node,
             context.process,
             &peer.addr,
@@ -380,7 +384,7 @@ impl HeartbeatHandler for MailboxHandler {
                 (message.subject.as_str(), &message.payload)
                 && let (Some(leader), Some(process)) = (context.leader, context.process)
             {
-                leader.record_open_outcomes(&context.node, process, &reply.outcomes);
+                leader.opener().record_open_outcomes(&context.node, process, &reply.outcomes);
             }
             let awaited = self.mailbox.deliver_reply(&context.node, message.as_ref().clone());
             let outcome = if awaited { "reply" } else { "reply_unawaited" };
@@ -413,7 +417,7 @@ impl HeartbeatHandler for PersistStatsHandler {
             return Ok(HandleControl::Continue);
         };
         if let Some(stat) = accumulator.stat.take() {
-            leader.persist_stat(&context.node, process, stat);
+            leader.reports().persist_stat(&context.node, process, stat);
         }
         Ok(HandleControl::Continue)
     }

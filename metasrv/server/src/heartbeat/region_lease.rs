@@ -57,32 +57,34 @@ impl HeartbeatHandler for RegionLeaseHandler {
         let has_report = request.mailbox_message.is_none() && request.peer.is_some();
         if has_report {
             let report = request.write_health.as_deref();
-            accumulator.health = leader.record_write_health(&context.node, process, report, context.now);
+            accumulator.health =
+                leader.nodes().record_write_health(&context.node, process, report, context.now);
         }
         if request.awaits_readiness || accumulator.health.is_readiness_withdrawn {
-            accumulator.not_ready = leader.readiness_obstacle(&context.node, process);
+            accumulator.not_ready = leader.nodes().readiness_obstacle(&context.node, process);
         }
         if !has_report {
             return Ok(HandleControl::Continue);
         }
         let (followers, is_handshake) = (request.follower_set.as_deref(), !request.capabilities.is_empty());
-        accumulator.followers = leader.record_followers(&context.node, process, followers, is_handshake);
+        accumulator.followers =
+            leader.followers().record_followers(&context.node, process, followers, is_handshake);
         if !request.given_up_regions.is_empty() {
-            leader.record_given_up(&context.node, process, &request.given_up_regions);
+            leader.opener().record_given_up(&context.node, process, &request.given_up_regions);
         }
         if !request.rewound_region_ids.is_empty() {
-            leader.record_rewound(&context.node, &request.rewound_region_ids);
+            leader.reports().record_rewound(&context.node, &request.rewound_region_ids);
         }
         if !request.served.is_empty() {
-            leader.record_served(&context.node, process, &request.served);
+            leader.reports().record_served(&context.node, process, &request.served);
         }
         if let Some(set) = &request.region_set {
             if set.complete {
                 context.metrics.region_lists.inc();
             } else if request.capabilities.contains(&Capability::DigestHandshake.into()) {
-                leader.resume_set(&context.node, process, set);
+                leader.leases().resume_set(&context.node, process, set);
             }
-            match leader.grant_set(&context.node, process, set, &request.region_stats, context.now) {
+            match leader.leases().grant_set(&context.node, process, set, &request.region_stats, context.now) {
                 SetGrant::DigestMismatch => tracing::warn!(
                     node = %context.node, count = set.count, listed = request.region_stats.len(),
                     "region digest does not match the listed regions; renewing their leases one by one"
@@ -99,14 +101,14 @@ impl HeartbeatHandler for RegionLeaseHandler {
                 }
             }
         }
-        leader.record_watched_reports(&context.node, process, &request.region_stats, context.now);
+        leader.leases().record_watched_reports(&context.node, process, &request.region_stats, context.now);
         let reported = request
             .region_stats
             .iter()
             .map(|stat| Reported { region: RegionId(stat.region_id), epoch: Epoch(stat.epoch) })
             .collect();
         let Some(ListGrant { renewed, closeable, to_open, lease, until_refused, storage_changed }) =
-            leader.grant(&context.node, process, reported)
+            leader.leases().grant(&context.node, process, reported)
         else {
             return Ok(check_leadership(context, accumulator));
         };
@@ -174,12 +176,16 @@ impl RegionLeaseHandler {
         context: &Context,
         accumulator: &mut HeartbeatAccumulator,
     ) {
-        let targets =
-            if to_open.is_empty() { Vec::new() } else { leader.opening_targets(&context.node, to_open) };
+        let targets = if to_open.is_empty() {
+            Vec::new()
+        } else {
+            leader.opener().opening_targets(&context.node, to_open)
+        };
         if targets.is_empty() {
             return;
         }
-        let payload = mailbox_message::Payload::Instruction(wire::open_regions(leader.term(), targets));
+        let payload =
+            mailbox_message::Payload::Instruction(wire::open_regions(leader.leadership().term(), targets));
         accumulator.mailbox_message =
             Some(Box::new(self.mailbox.new_message(&context.node, OPEN_REGIONS, payload)));
         context.metrics.instructions.with_label_values(&["open_regions", "sent"]).inc();

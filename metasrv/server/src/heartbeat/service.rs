@@ -130,7 +130,7 @@ impl ReplicaState {
     /// Counts and reports a node that belongs to another installation, so that an operator notices the
     /// rejection.
     fn report_foreign_node(&self, header: &RequestHeader, leader: &Leader) {
-        let (theirs, ours) = (header.installation, leader.installation());
+        let (theirs, ours) = (header.installation, leader.leadership().installation());
         if theirs == 0 || theirs == ours || header.role == Role::Frontend as i32 {
             return;
         }
@@ -163,7 +163,7 @@ impl ReplicaState {
 
     /// Returns this replica's leader state if it currently leads.
     pub fn leading(&self) -> Option<Arc<ActiveLeader>> {
-        self.leader.borrow().clone().filter(|leader| leader.leads(self.clock.now()))
+        self.leader.borrow().clone().filter(|leader| leader.leadership().leads(self.clock.now()))
     }
 }
 
@@ -252,14 +252,14 @@ impl HeartbeatService {
         }
         let seen = self.shared.view.borrow().leader.as_ref().map_or(Term(0), |known| known.term);
         let (term, installation) = match &leading {
-            Some(leader) if leader.installation() == header.installation => {
-                limits::check_term(header, leader.term())?;
+            Some(leader) if leader.leadership().installation() == header.installation => {
+                limits::check_term(header, leader.leadership().term())?;
                 // Echo the node's term if it is higher. Otherwise the node would take this leader for a stale
                 // one and open no stream. The leader adopts a higher term only from a node that it has
                 // admitted on a stream.
-                (leader.term().max(Term(header.term)), leader.installation())
+                (leader.leadership().term().max(Term(header.term)), leader.leadership().installation())
             }
-            Some(leader) => (leader.term(), leader.installation()),
+            Some(leader) => (leader.leadership().term(), leader.leadership().installation()),
             None => (seen, 0),
         };
         let header = meta::ResponseHeader {

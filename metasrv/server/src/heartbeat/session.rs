@@ -91,7 +91,7 @@ impl StreamSession {
         now: BootTime,
     ) -> StreamSession {
         StreamSession {
-            term_ended: Box::pin(leader.ended()),
+            term_ended: Box::pin(leader.leadership().ended()),
             leader,
             node,
             identity: StreamIdentity { sent, process: None, begun: false, last_duration_ms: 0 },
@@ -127,14 +127,19 @@ impl StreamSession {
         if self.was_current {
             return Ok(());
         }
-        let way =
-            Box::pin(self.leader.wait_for_predecessor(&self.node, process, addr, self.lock.as_deref())).await;
+        let way = Box::pin(self.leader.registrar().wait_for_predecessor(
+            &self.node,
+            process,
+            addr,
+            self.lock.as_deref(),
+        ))
+        .await;
         way.map_err(|in_use| StreamEnd::Refused(Status::aborted(in_use.to_string())))
     }
 
     /// Returns the interval between lists of changed statistics, if the node must be told a new one.
     pub fn refresh_stats_interval(&mut self) -> Option<u32> {
-        let ms = self.leader.stats_interval().as_millis().try_into().unwrap_or(u32::MAX);
+        let ms = self.leader.pacing().stats_interval().as_millis().try_into().unwrap_or(u32::MAX);
         let is_new = std::mem::replace(&mut self.sent_stats_interval_ms, ms) != ms;
         (is_new && self.node.role == Role::Datanode).then_some(ms)
     }
@@ -167,8 +172,10 @@ pub fn assign_node_key(
         Role::Datanode | Role::Flownode => {
             limits::check_member_id(&sent).map(|()| sent).map_err(StreamEnd::Refused)
         }
-        Role::Frontend if sent.id.0 == 0 => Ok(NodeKey { id: leader.allocate_frontend_id(), ..sent }),
-        Role::Frontend if leader.is_issued_frontend_id(sent.id) => Ok(sent),
+        Role::Frontend if sent.id.0 == 0 => {
+            Ok(NodeKey { id: leader.reports().allocate_frontend_id(), ..sent })
+        }
+        Role::Frontend if leader.reports().is_issued_frontend_id(sent.id) => Ok(sent),
         Role::Frontend => Err(StreamEnd::Refused(limits::foreign_frontend_id(&sent))),
     }
 }

@@ -91,7 +91,7 @@ struct NodeStream {
 
 /// Records a rejected datanode in the event log. Ignores other roles, and does nothing in an overload.
 fn record_refusal(leader: &Leader, node: &NodeKey, why: &str) {
-    if node.role == Role::Datanode && !leader.is_shedding() {
+    if node.role == Role::Datanode && !leader.pacing().is_shedding() {
         leader
             .writer()
             .queue_rate_limited(metasrv_store::schema::event::node_refused(node, why), leader.clock().now());
@@ -154,11 +154,11 @@ impl NodeStream {
         let Some(session) = self.session.take() else { return };
         if let Some((id, _)) = session.pusher {
             if self.shared.group.pushers().unregister(&session.node, id) {
-                session.leader.on_disconnect(&session.node);
+                session.leader.reports().on_disconnect(&session.node);
             }
             self.shared.metrics.pushers.with_label_values(&[session.node.role.name()]).dec();
-            if !session.leader.is_shedding() {
-                tracing::info!(term = %session.leader.term(), node = %session.node, "node disconnected");
+            if !session.leader.pacing().is_shedding() {
+                tracing::info!(term = %session.leader.leadership().term(), node = %session.node, "node disconnected");
             }
         }
     }
@@ -202,7 +202,7 @@ impl NodeStream {
             }
             Some(session) => {
                 session.answered.inc();
-                session.leader.count_heartbeat();
+                session.leader.reports().count_heartbeat();
             }
             None => {}
         }
@@ -293,7 +293,7 @@ impl NodeStream {
         if first {
             let leading = Box::pin(self.shared.leading_for(request)).await;
             let Some(leader) = leading else { return self.not_leader(request, sent) };
-            if header.installation != 0 && header.installation != leader.installation() {
+            if header.installation != 0 && header.installation != leader.leadership().installation() {
                 record_refusal(&leader, &sent, "the datanode belongs to another installation");
                 return Ok(stream_close::other_installation_response(&sent, &leader, header.installation));
             }
@@ -304,7 +304,7 @@ impl NodeStream {
             self.session = Some(StreamSession::new(leader, node, sent, answered, now));
         }
         let Some(session) = &mut self.session else { return Err(StreamEnd::Closed) };
-        limits::check_term(header, session.leader.term()).map_err(StreamEnd::Refused)?;
+        limits::check_term(header, session.leader.leadership().term()).map_err(StreamEnd::Refused)?;
         let node = session.node;
         // A frontend's request does not yet carry the id that this leader has just assigned.
         let in_request =
@@ -328,6 +328,7 @@ impl NodeStream {
             }
             match session
                 .leader
+                .registrar()
                 .identify(&node, process, &peer.addr, session.handshake(), RECORD_TIMEOUT)
                 .await
             {
@@ -340,8 +341,8 @@ impl NodeStream {
                 admission::check_unfenced(&session.leader, &session.storage).map_err(StreamEnd::Refused)?;
             }
         }
-        if session.was_current && header.installation == session.leader.installation() {
-            session.leader.observe_term(Term(header.term));
+        if session.was_current && header.installation == session.leader.leadership().installation() {
+            session.leader.writer().observe_term(Term(header.term));
         }
         self.register();
 
@@ -372,7 +373,8 @@ impl NodeStream {
         let Some(session) = &mut self.session else { return false };
         let interval = session.leader.nodes().heartbeat_interval();
         let mut news = std::mem::replace(&mut session.sent_interval, interval) != interval;
-        let deadline_ms = session.leader.response_deadline().as_millis().try_into().unwrap_or(u32::MAX);
+        let deadline_ms =
+            session.leader.pacing().response_deadline().as_millis().try_into().unwrap_or(u32::MAX);
         news |= std::mem::replace(&mut session.sent_deadline_ms, deadline_ms) != deadline_ms;
         if session.standby.is_none() || self.view.has_changed().unwrap_or_default() {
             let queue = self.view.borrow_and_update();
@@ -418,10 +420,10 @@ impl NodeStream {
         let process = session.identity.process.unwrap_or_default();
         session.pusher =
             Some(self.shared.group.pushers().register(session.node, process, self.sender.clone()));
-        session.leader.on_connect(&session.node);
+        session.leader.reports().on_connect(&session.node);
         self.shared.metrics.pushers.with_label_values(&[session.node.role.name()]).inc();
-        if !session.leader.is_shedding() {
-            tracing::info!(term = %session.leader.term(), node = %session.node, node_epoch = process.epoch, "node connected");
+        if !session.leader.pacing().is_shedding() {
+            tracing::info!(term = %session.leader.leadership().term(), node = %session.node, node_epoch = process.epoch, "node connected");
         }
     }
 

@@ -68,7 +68,7 @@ pub async fn wait_until_closed(pushers: &Pushers) {
 /// Builds the final `NOT_LEADER` response after a term ends. Waits briefly to include the next leader's
 /// address.
 pub async fn term_ended(session: &StreamSession, mut view: watch::Receiver<ElectionView>) -> StreamEnd {
-    let own_term = session.leader.term();
+    let own_term = session.leader.leadership().term();
     let next = view.wait_for(|view| view.leader_after(own_term).is_some());
     // If the wait times out, the node finds the leader by querying the replicas.
     let _ = tokio::time::timeout(LEADER_HINT_TIMEOUT, next).await.map(|seen| seen.is_ok());
@@ -76,7 +76,7 @@ pub async fn term_ended(session: &StreamSession, mut view: watch::Receiver<Elect
     let mut header = wire::response_header(
         &session.node,
         known.as_ref().map_or(own_term, |known| known.term),
-        session.leader.installation(),
+        session.leader.leadership().installation(),
     );
     header.error = Some(wire::error(code::NOT_LEADER, format!("this replica's term {own_term} has ended")));
     header.leader = known.map(|known| wire::peer(&known.addr));
@@ -101,11 +101,14 @@ pub fn replaced(session: &StreamSession, by: Option<Incarnation>) -> StreamEnd {
 /// process must exit.
 fn superseded_response(session: &StreamSession, known: u64) -> HeartbeatResponse {
     tracing::warn!(
-        term = %session.leader.term(), node = %session.node, node_epoch = session.identity.process.map(|own| own.epoch),
+        term = %session.leader.leadership().term(), node = %session.node, node_epoch = session.identity.process.map(|own| own.epoch),
         known, "process superseded by a newer one with the same node id; its leases are not renewed"
     );
-    let mut header =
-        wire::response_header(&session.node, session.leader.term(), session.leader.installation());
+    let mut header = wire::response_header(
+        &session.node,
+        session.leader.leadership().term(),
+        session.leader.leadership().installation(),
+    );
     let why =
         format!("this process is superseded by a newer process of {:#} (node_epoch {known})", session.node);
     header.error = Some(meta::Error { known_node_epoch: known, ..wire::error(code::SUPERSEDED, why) });
@@ -118,8 +121,11 @@ pub fn stale_response(session: &StreamSession, known: u64) -> HeartbeatResponse 
     if session.was_current {
         return superseded_response(session, known);
     }
-    let mut header =
-        wire::response_header(&session.node, session.leader.term(), session.leader.installation());
+    let mut header = wire::response_header(
+        &session.node,
+        session.leader.leadership().term(),
+        session.leader.leadership().installation(),
+    );
     let why = format!("a newer process of {:#} has already connected (node_epoch {known})", session.node);
     header.error = Some(meta::Error { known_node_epoch: known, ..wire::error(code::STALE_INCARNATION, why) });
     HeartbeatResponse { header: Some(header), ..HeartbeatResponse::default() }
@@ -127,10 +133,11 @@ pub fn stale_response(session: &StreamSession, known: u64) -> HeartbeatResponse 
 
 /// Builds the response that rejects a node from another installation.
 pub fn other_installation_response(node: &NodeKey, leader: &Leader, theirs: u64) -> HeartbeatResponse {
-    let mut header = wire::response_header(node, leader.term(), leader.installation());
+    let mut header =
+        wire::response_header(node, leader.leadership().term(), leader.leadership().installation());
     let why = format!(
         "header.installation: {node:#} belongs to installation {theirs:016x}, but this metasrv is installation {:016x}",
-        leader.installation()
+        leader.leadership().installation()
     );
     tracing::warn!(%node, why, "heartbeat refused");
     header.error = Some(wire::error(code::OTHER_INSTALLATION, why));

@@ -77,7 +77,7 @@ impl Bench {
         let (leader, tasks) = lead(regions).await;
         let (patience, handshake) = (Duration::from_secs(1), Handshake::default());
         assert_eq!(
-            leader.identify(&node(1), process(7), "127.0.0.1:1", handshake, patience).await,
+            leader.registrar().identify(&node(1), process(7), "127.0.0.1:1", handshake, patience).await,
             ProcessStatus::Current
         );
         let stat = |region_id| RegionStat {
@@ -146,7 +146,10 @@ async fn the_answer_to_a_steady_heartbeat_does_not_grow_with_the_regions() {
         let leader = &bench.leader;
         let entry = leader.nodes().get(&node(1)).unwrap();
         let now = leader.clock().now();
-        assert!(entry.regions.keys().all(|region| leader.is_writable(&entry, *region, now)), "accounts");
+        assert!(
+            entry.regions.keys().all(|region| leader.nodes().is_writable(&entry, *region, now)),
+            "accounts"
+        );
     }
     let (least, most) = (sizes.iter().min().unwrap(), sizes.iter().max().unwrap());
     assert!(most - least <= 2, "numbers of different lengths, and nothing else: {sizes:?}");

@@ -47,7 +47,7 @@ pub(super) fn offer_session(
     let is_paced = declares(Capability::LanePace);
     let interval = match is_paced {
         true => Some(lane::interval(leader.nodes().heartbeat_interval())),
-        false => leader.fixed_lane_interval(),
+        false => leader.pacing().fixed_lane_interval(),
     };
     let offer = shared.udp_secret.filter(|_| declares(Capability::RenewalLane)).zip(interval);
     let id = rand::random();
@@ -57,7 +57,7 @@ pub(super) fn offer_session(
     let named = Datagram {
         cluster: node.cluster.0,
         node: node.id.0,
-        term: leader.term().0,
+        term: leader.leadership().term().0,
         session: id,
         ..Datagram::default()
     };
@@ -70,11 +70,12 @@ pub(super) fn offer_session(
 /// Adapts a stream's UDP renewal session to the leader's pace. Returns the interval that the response must carry.
 pub(super) fn refresh_pace(session: &mut StreamSession) -> Option<u32> {
     let lane = session.lane.as_mut()?;
-    let wanted = session.leader.lane_interval_of(&session.node).map(|it| lane.fixed_interval.unwrap_or(it));
+    let wanted =
+        session.leader.pacing().lane_interval_of(&session.node).map(|it| lane.fixed_interval.unwrap_or(it));
     if std::mem::replace(&mut lane.interval, wanted) == wanted {
         return None;
     }
-    session.leader.pace_lane_session(&session.node, lane.id, wanted);
+    session.leader.leases().pace_lane_session(&session.node, lane.id, wanted);
     lane.fixed_interval.is_none().then(|| wanted.map_or(0, interval_ms))
 }
 
@@ -106,8 +107,8 @@ pub fn responder(shared: Arc<ReplicaState>, secret: Key) -> Responder {
                 continue;
             };
             let answer = match &*leading {
-                Some((listening, leader)) if leader.term().0 == request.term => {
-                    leader.grant_datagram(&request, listening)
+                Some((listening, leader)) if leader.leadership().term().0 == request.term => {
+                    leader.leases().grant_datagram(&request, listening)
                 }
                 // Decline explicitly. Without a reply, all nodes of a former leader would fall back to their
                 // streams at once.

@@ -96,7 +96,7 @@ impl AdminService {
             })));
         }
         let leader = self.leader()?;
-        let term = leader.term().0;
+        let term = leader.leadership().term().0;
         let persisted = match request.leave_out_persisted {
             true => nodes::PersistedNodeInfo::default(),
             false => nodes::read_persisted(self.store.as_ref(), &self.keys).await?,
@@ -177,20 +177,19 @@ impl AdminService {
     }
 
     fn fencing_summary(&self, leader: &ActiveLeader) -> FencingSummary {
-        let state = leader.leadership().fencing().state();
+        let state = leader.fencing().state();
         FencingSummary {
             state: state.name().to_owned(),
             available: state == FencingMode::Off && self.can_switch_fencing_on(leader),
-            lease_ms: millis(leader.timing().region_lease),
-            exempt_storages: u32::try_from(leader.leadership().fencing().exempt_storages().len())
-                .unwrap_or(u32::MAX),
+            lease_ms: millis(leader.leadership().timing().region_lease),
+            exempt_storages: u32::try_from(leader.fencing().exempt_storages().len()).unwrap_or(u32::MAX),
         }
     }
 
     /// Returns whether a datanode fences, and `metactl fencing on` would accept all datanodes. A
     /// disconnected datanode counts only if it has regions.
     fn can_switch_fencing_on(&self, leader: &ActiveLeader) -> bool {
-        let plan = leader.plan_fencing();
+        let plan = leader.fencing().plan_fencing();
         let mut datanodes = leader.nodes().iter().filter(|node| node.key().role == Role::Datanode);
         plan.has_fencing
             && datanodes.all(|node| match self.shared.group.pushers().is_connected(node.key()) {
@@ -242,19 +241,19 @@ impl AdminService {
             status.follower = None;
             status.seen_ms_ago = None;
             status.role = "leader".to_owned();
-            status.term = leader.term().0;
+            status.term = leader.leadership().term().0;
             status.leader_addr = view.own_addr.unwrap_or_default();
             status.leader_name.clone_from(&self.name);
-            status.installation = leader.installation();
+            status.installation = leader.leadership().installation();
             status.complete_region_id = leader.complete_region_id();
-            status.heartbeats = leader.heartbeat_count();
+            status.heartbeats = leader.reports().heartbeat_count();
             status.fencing = Some(self.fencing_summary(&leader));
             status.heartbeat_interval_ms = millis(leader.nodes().heartbeat_interval());
-            status.configured_interval_ms = millis(leader.timing().heartbeat_interval);
+            status.configured_interval_ms = millis(leader.leadership().timing().heartbeat_interval);
             status.nodes_on_lane =
                 self.shared.udp_secret.map(|_| self.shared.metrics.lane_nodes.get().unsigned_abs());
             status.lane_interval_ms =
-                self.shared.udp_secret.map(|_| leader.lane_interval().map_or(0, millis));
+                self.shared.udp_secret.map(|_| leader.pacing().lane_interval().map_or(0, millis));
             [status.followers_wanted, status.followers_warm] = ["wanted", "warm"]
                 .map(|state| self.shared.metrics.followers.with_label_values(&[state]).get().unsigned_abs());
             status.nodes_connected = nodes::as_u64(self.shared.group.pushers().len());
@@ -292,13 +291,13 @@ async fn create_and_announce(
         followers: request.followers,
     };
     let created =
-        leader.create_regions(shared.group.pushers(), &wanted).await.map_err(create_error_status)?;
+        leader.routes().create_regions(shared.group.pushers(), &wanted).await.map_err(create_error_status)?;
     shared.installations.mark_settled();
     let now = shared.clock.now();
     let mut regions = Vec::with_capacity(count);
     for (node, created) in created {
         for chunk in created.chunks(nodes::CHUNK_SIZE) {
-            leader.send_open_instruction(shared.group.mailbox(), &node, chunk);
+            leader.opener().send_open_instruction(shared.group.mailbox(), &node, chunk);
         }
         regions.extend(nodes::describe_created(&leader, &node, &created, now));
     }
@@ -413,7 +412,7 @@ pub async fn transfer(
             "cannot transfer leadership: no other replica is in the election. Start one first",
         ));
     }
-    tracing::info!(term = %leader.term(), to = request.to, reason = request.reason, "leadership transfer requested");
+    tracing::info!(term = %leader.leadership().term(), to = request.to, reason = request.reason, "leadership transfer requested");
     if !request.to.is_empty() {
         make_next_in_queue(shared, &members, request).await?;
     }
@@ -421,10 +420,10 @@ pub async fn transfer(
     let told = vec![event::transfer_requested(&request.reason)];
     let _ = tokio::time::timeout(CALL_TIMEOUT, leader.writer().write_events(leader.writer().new_id(), told))
         .await;
-    let ended = leader.ended();
+    let ended = leader.leadership().ended();
     election.leave(Leave::Transfer).await;
     match tokio::time::timeout(TRANSFER_TIMEOUT, ended).await {
-        Ok(()) => Ok(TransferLeadershipResponse { term: leader.term().0 }),
+        Ok(()) => Ok(TransferLeadershipResponse { term: leader.leadership().term().0 }),
         Err(_) => Err(Status::deadline_exceeded("the leader did not step down in time, and is still trying")),
     }
 }

@@ -83,8 +83,8 @@ impl Coordination {
                         continue;
                     },
                 }
-                if candidate.installations.known_id() == leader.installation() {
-                    return ServeError::Outranked(leader.term());
+                if candidate.installations.known_id() == leader.leadership().installation() {
+                    return ServeError::Outranked(leader.leadership().term());
                 }
                 // A recovery has returned the store to another installation.
                 leader.end();
@@ -115,9 +115,9 @@ impl Coordination {
                 leader.end();
                 seen.send_replace(None);
                 while leading.join_next().await.is_some() {}
-                let (fence, own) = leader.resignation_record().await;
+                let (fence, own) = leader.writer().resignation_record().await;
                 let outcome = resign(candidate.store.as_ref(), &candidate.keys, &fence, own, None).await;
-                tracing::info!(term = %leader.term(), ?outcome, "resigned");
+                tracing::info!(term = %leader.leadership().term(), ?outcome, "resigned");
             }
         }
     }
@@ -130,7 +130,7 @@ pub fn publish_embedded(
     viewed: &watch::Sender<ElectionView>,
     seen: &watch::Sender<Option<Arc<ActiveLeader>>>,
 ) {
-    let own = CandidateRecord { term: leader.term().0, ..candidate.record.clone() };
+    let own = CandidateRecord { term: leader.leadership().term().0, ..candidate.record.clone() };
     viewed.send_replace(embedded_view(own, candidate.clock.now()));
     seen.send_replace(Some(Arc::clone(leader)));
 }

@@ -49,7 +49,8 @@ impl FleetSampler {
         (self.nodes_age, self.loads_age) = (self.nodes_age + 1, self.loads_age + 1);
         if brief && leader.nodes().len() > MAX_TRACKED_NODES {
             let now = leader.clock().now();
-            let heard = leader.nodes().iter().filter(|node| leader.contact(node, now) == Contact::Heard);
+            let heard =
+                leader.nodes().iter().filter(|node| leader.nodes().contact(node, now) == Contact::Heard);
             self.fleet =
                 Fleet::summed(FleetState::default(), heard.map(|node| node.throughput.rates_and_size()));
         } else if counts != self.counts || self.nodes_age * NODES_PER_SECOND >= self.fleet.nodes.len() {
@@ -100,7 +101,7 @@ fn add_datanode_details(leader: &ActiveLeader, state: &mut NodeState, with_write
     let key = NodeKey::datanode(ClusterId(listed.cluster_id), NodeId(listed.node_id));
     let (Some(node), now) = (leader.nodes().get(&key), leader.clock().now()) else { return };
     listed.persisted_term = node.lease_record_term.0;
-    let contact = leader.contact(&node, now);
+    let contact = leader.nodes().contact(&node, now);
     let name = match contact {
         Contact::Heard => "alive",
         _ if listed.restarting_ms > 0 => "restarting",
@@ -119,7 +120,7 @@ fn add_datanode_details(leader: &ActiveLeader, state: &mut NodeState, with_write
     if with_writers {
         let writers = node.regions.keys().map(|id| RegionWriter {
             region_id: id.0,
-            writer: leader.writer_of(&node, *id, now).name().to_owned(),
+            writer: leader.leases().writer_of(&node, *id, now).name().to_owned(),
         });
         state.writers = writers.collect();
     }

@@ -83,7 +83,8 @@ impl KeyspacesService {
                 && *node.storage == new.name
                 && leader.nodes().is_alive(&node, now)
         });
-        let recovery = leader.recovery().pending.as_ref().map(|_| "a recovery is running".to_owned());
+        let recovery =
+            leader.recovery().status().pending.as_ref().map(|_| "a recovery is running".to_owned());
         let absence = (!is_connected).then(|| format!("no sidecar of keyspace {} is connected", new.name));
         self.shared
             .installations
@@ -97,7 +98,7 @@ impl KeyspacesService {
         check_name(&request.name).map_err(|unfit| invalid(&unfit))?;
         grpc_status::check_reason(&request.reason)?;
         let leader = grpc_status::require_leader(&self.shared)?;
-        let dropping = async move { leader.drop_keyspace(&request.name, &request.reason).await };
+        let dropping = async move { leader.keyspaces().drop_keyspace(&request.name, &request.reason).await };
         let dropped = tokio::spawn(actor::inherit(dropping).in_current_span()).await;
         let dropped = dropped.map_err(|error| {
             Status::internal(format!("internal error while dropping the keyspace: {error}"))
@@ -116,10 +117,14 @@ impl KeyspacesService {
         grpc_status::check_reason(&request.reason)?;
         let leader = grpc_status::require_leader(&self.shared)?;
         let changing = async move {
-            let keyspace = leader.configure_keyspace(&request).await.map_err(keyspace_error_status)?;
+            let keyspace =
+                leader.keyspaces().configure_keyspace(&request).await.map_err(keyspace_error_status)?;
             let affects_placement = request.zones.is_some() || request.followers.is_some();
-            let warnings =
-                if affects_placement { leader.keyspace_warnings(&keyspace.name) } else { Vec::new() };
+            let warnings = if affects_placement {
+                leader.keyspaces().keyspace_warnings(&keyspace.name)
+            } else {
+                Vec::new()
+            };
             Ok(ConfigureKeyspaceResponse { keyspace: Some(keyspace), warnings })
         };
         let changed = tokio::spawn(actor::inherit(changing).in_current_span()).await;
@@ -166,8 +171,8 @@ impl KeyspacesService {
 async fn colocate_regions(leader: &ActiveLeader, wanted: &MergeRequest) -> Result<(), Status> {
     let MergeRequest { keyspace, at, reason } = wanted;
     let neighbours = || {
-        let left = leader.find_range_region(keyspace, |_, range| range.end() == at).ok()??;
-        let right = leader.find_range_region(keyspace, |_, range| range.start() == at).ok()??;
+        let left = leader.keyspaces().find_range_region(keyspace, |_, range| range.end() == at).ok()??;
+        let right = leader.keyspaces().find_range_region(keyspace, |_, range| range.start() == at).ok()??;
         Some((left, right))
     };
     // If the two regions are not found, the merge command reports the error.
@@ -187,10 +192,10 @@ async fn colocate_regions(leader: &ActiveLeader, wanted: &MergeRequest) -> Resul
     let is_there = || {
         let now = leader.clock().now();
         let entry = leader.nodes().get(&left.node)?;
-        Some(leader.is_writable(&entry, right.region, now))
+        Some(leader.nodes().is_writable(&entry, right.region, now))
     };
     let moved = tokio::time::timeout(MIGRATION_TIMEOUT, async {
-        while leader.leads(leader.clock().now()) && is_there() != Some(true) {
+        while leader.leadership().leads(leader.clock().now()) && is_there() != Some(true) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         // Wait for the migration procedure to finish. Its last step still holds the region briefly.
@@ -271,16 +276,16 @@ async fn create_and_announce(
     leader: Arc<ActiveLeader>,
     new: NewKeyspace,
 ) -> Result<CreateKeyspaceResponse, Status> {
-    let created = leader.create_keyspace(shared.group.pushers(), new).await;
+    let created = leader.keyspaces().create_keyspace(shared.group.pushers(), new).await;
     let (keyspace, created) = created.map_err(keyspace_error_status)?;
     shared.installations.mark_settled();
     for (node, created) in created {
         for chunk in created.chunks(nodes::CHUNK_SIZE) {
-            leader.send_open_instruction(shared.group.mailbox(), &node, chunk);
+            leader.opener().send_open_instruction(shared.group.mailbox(), &node, chunk);
         }
     }
     Ok(CreateKeyspaceResponse {
-        warnings: leader.keyspace_warnings(&keyspace.name),
+        warnings: leader.keyspaces().keyspace_warnings(&keyspace.name),
         keyspace: Some(keyspace),
     })
 }

@@ -85,10 +85,11 @@ pub async fn list_nodes(
             let duty = duties.get(&key);
             // Health is tracked only for datanodes, because other roles hold no regions.
             let is_judged = key.role == Role::Datanode;
-            let is_heard = leader.contact(&entry, now) == Contact::Heard;
+            let is_heard = leader.nodes().contact(&entry, now) == Contact::Heard;
             let [rcus_per_second, wcus_per_second, approximate_bytes] =
                 if is_heard { entry.throughput.rates_and_size() } else { [None; 3] };
-            let (mut assigned, reports) = (leader.placements().regions_on(&key), entry.follower_reports());
+            let (mut assigned, reports) =
+                (leader.followers().placements().regions_on(&key), entry.follower_reports());
             assigned.retain(|region| !entry.regions.contains_key(region));
             let warm =
                 assigned.iter().filter(|it| is_heard && reports.state(**it) == Some(FollowerState::Warm));
@@ -179,13 +180,13 @@ async fn scan_persisted(store: &dyn Store, keys: &Keys) -> Result<PersistedNodeI
     Ok((stats, leases))
 }
 
-/// Returns the number of the node's regions that are [writable](metasrv_leader::Leader::is_writable), and not in
+/// Returns the number of the node's regions that are [writable](metasrv_leader::NodeTable::is_writable), and not in
 /// doubt.
 pub fn count_writable(node: &Node, leader: &ActiveLeader, now: BootTime) -> usize {
     if !leader.nodes().is_alive(node, now) {
         return 0;
     }
-    leader.leased_count(node, now).saturating_sub(node.regions_in_doubt())
+    leader.nodes().leased_count(node, now).saturating_sub(node.regions_in_doubt())
 }
 
 /// Returns the milliseconds from `now` to `until`, at least 1.
@@ -207,17 +208,17 @@ pub fn describe_region(
     region: &Region,
     now: BootTime,
 ) -> admin::Region {
-    let writer = leader.writer_of(node, RegionId(id), now);
-    let writable = !writer.is_missing() && leader.is_writable(node, RegionId(id), now);
+    let writer = leader.leases().writer_of(node, RegionId(id), now);
+    let writable = !writer.is_missing() && leader.nodes().is_writable(node, RegionId(id), now);
     let state = match (writable, node.regions.granted_at(&RegionId(id)), node.openings.any_sent()) {
         (true, ..) => "leased",
         _ if node.lacks_data_of(RegionId(id)) => "without_data",
-        _ if leader.is_leased(node, RegionId(id), now) => "silent",
+        _ if leader.nodes().is_leased(node, RegionId(id), now) => "silent",
         (false, Some(_), _) => "expired",
         (false, None, true) => "opening",
         (false, None, false) => "unreported",
     };
-    let rates = leader.request_rates(node, RegionId(id), now);
+    let rates = leader.nodes().request_rates(node, RegionId(id), now);
     admin::Region {
         region_id: id,
         cluster_id: key.cluster.0,
@@ -249,7 +250,7 @@ pub fn add_followers(leader: &ActiveLeader, regions: &mut [admin::Region]) {
     let now = leader.clock().now();
     for region in regions.iter_mut().filter(|region| region.wanted_followers > 0) {
         let routed = NodeKey::datanode(ClusterId(region.cluster_id), NodeId(region.node_id));
-        region.followers = leader.describe_followers(RegionId(region.region_id), &routed, now);
+        region.followers = leader.followers().describe_followers(RegionId(region.region_id), &routed, now);
     }
 }
 

@@ -97,7 +97,7 @@ impl OperationsService {
             "does not support fencing mode",
         )?;
         match self.shared.leading() {
-            Some(leader) if !leader.plan_fencing().exempt.is_empty() => {
+            Some(leader) if !leader.fencing().plan_fencing().exempt.is_empty() => {
                 self.shared.require_exemption_support()
             }
             _ => Ok(()),

@@ -100,7 +100,7 @@ impl Recoverer {
         let mut response = OfferStorageResponse {
             list_after_region_id: None,
             leader: grpc_status::current_other_leader(&self.shared).map(|it| it.addr).unwrap_or_default(),
-            installation: leader.as_ref().map_or(0, |leader| leader.installation()),
+            installation: leader.as_ref().map_or(0, |leader| leader.leadership().installation()),
             is_recoverable: self.is_empty(leader.as_deref()),
             replaces: self.shared.installations.replaced_id(),
         };
@@ -195,7 +195,7 @@ impl Recoverer {
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
         if stored.and_then(|stored| record::decode::<RecoveryRecord>(&stored).ok()?.rebuild).is_some() {
-            let status = leader.recovery();
+            let status = leader.recovery().status();
             let error = Some(status.error.clone()).filter(|error| !error.is_empty());
             return Ok(error
                 .or(status.pending.clone())
@@ -206,8 +206,9 @@ impl Recoverer {
             let is_stuck = |id| entry.failure(id).is_some() || entry.lacks_data_of(id);
             let regions =
                 entry.regions.iter().filter(|(id, route)| !route.awaits_recovery() && !is_stuck(**id));
-            opening = opening
-                .saturating_add(regions.filter(|(id, _)| !leader.is_leased(&entry, **id, now)).count());
+            opening = opening.saturating_add(
+                regions.filter(|(id, _)| !leader.nodes().is_leased(&entry, **id, now)).count(),
+            );
         }
         Ok(if opening == 0 { String::new() } else { format!("opening {}", format_count(opening, "region")) })
     }
@@ -263,7 +264,7 @@ impl Recoverer {
         let contents: Vec<StorageContent> = offers.into_iter().map(|offer| offer.content).collect();
         let mut plan = recover::plan(&contents, &Metadata::default(), request)
             .map_err(grpc_status::from_control_error)?;
-        let keyspaces = leader.map(|leader| leader.ready_keyspaces()).unwrap_or_default();
+        let keyspaces = leader.map(|leader| leader.keyspaces().ready_keyspaces()).unwrap_or_default();
         // Another keyspace may have been created while the offers were collected, and must not be dropped.
         if leader.is_some() && !self.is_empty(leader) {
             return Err(Status::failed_precondition(RejoinError::NotEmpty.to_string()));
@@ -276,8 +277,10 @@ impl Recoverer {
         // Without any route, the leader would only close the regions that datanodes in fencing mode still serve.
         if !request.dry_run && (plan.has_work() || !is_blocked) {
             for (leader, name) in leader.into_iter().cycle().zip(interim()) {
-                let dropped =
-                    leader.drop_keyspace(name, "the store returns to an earlier installation").await;
+                let dropped = leader
+                    .keyspaces()
+                    .drop_keyspace(name, "the store returns to an earlier installation")
+                    .await;
                 dropped.map_err(|error| Status::unavailable(error.to_string()))?;
             }
             let term = rejoin(self.store.as_ref(), &self.keys, installation, seen, plan.rebuild).await;
@@ -286,7 +289,7 @@ impl Recoverer {
                 _ => Status::failed_precondition(error.to_string()),
             })?;
             self.shared.installations.adopt(installation, true);
-            leader.iter().for_each(|leader| leader.yield_to(term));
+            leader.iter().for_each(|leader| leader.writer().yield_to(term));
         }
         Ok(RecoverResponse { installation, ..plan.response })
     }

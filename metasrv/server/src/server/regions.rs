@@ -31,9 +31,9 @@ pub fn list_from_leader(
     leader: Arc<ActiveLeader>,
     on: Option<u64>,
 ) -> impl Stream<Item = Result<ListRegionsResponse, Status>> + Send {
-    let term = leader.term().0;
+    let term = leader.leadership().term().0;
     paginate(move |after| {
-        if !leader.leads(leader.clock().now()) {
+        if !leader.leadership().leads(leader.clock().now()) {
             return Err(Status::unavailable(
                 "this replica does not lead any more, so the list of regions is incomplete",
             ));
@@ -69,12 +69,12 @@ pub fn find(leader: &ActiveLeader, wanted: &FindRegionsRequest, limit: usize) ->
     };
     for node in keys.iter().filter(is_meant).filter_map(|key| leader.nodes().get(key)) {
         let now = leader.clock().now();
-        let has_writer = |id: &RegionId| wants(leader.writer_of(&node, *id, now));
+        let has_writer = |id: &RegionId| wants(leader.leases().writer_of(&node, *id, now));
         let candidates: Box<dyn Iterator<Item = RegionId>> =
-            match leader.contact(&node, now) == Contact::Heard {
+            match leader.nodes().contact(&node, now) == Contact::Heard {
                 _ if !named.is_empty() => Box::new(named.iter().copied()),
                 true if !wants(Writer::Confirmed) => {
-                    Box::new(leader.regions_outside_bulk_renewal(&node, now).into_iter())
+                    Box::new(leader.nodes().regions_outside_bulk_renewal(&node, now).into_iter())
                 }
                 // All regions of a silent datanode have the same writer state, so checking one is enough.
                 false if !node.regions.keys().next().is_some_and(has_writer) => continue,
@@ -118,18 +118,19 @@ pub async fn list_hot(
             )));
         }
     };
-    let keyspaces = leader.ready_keyspaces();
+    let keyspaces = leader.keyspaces().ready_keyspaces();
     let keyspace_id = keyspaces.iter().find(|(_, known)| known.name == keyspace).map(|(id, _)| *id);
     if keyspace_id.is_none() && !keyspace.is_empty() {
         let name: String = keyspace.chars().take(64).collect();
-        return Err(Status::not_found(leader.keyspace_not_found(&name)));
+        return Err(Status::not_found(leader.keyspaces().keyspace_not_found(&name)));
     }
     let is_selected =
         move |key: &NodeKey| node_id.is_none_or(|id| (key.cluster.0, key.id.0) == (cluster_id, id));
     let (searcher, limit) = (Arc::clone(leader), usize::try_from(limit).unwrap_or(usize::MAX));
-    let search = tokio::task::spawn_blocking(move || searcher.hot_regions(keyspace_id, is_selected, limit));
+    let search =
+        tokio::task::spawn_blocking(move || searcher.nodes().hot_regions(keyspace_id, is_selected, limit));
     let mut found = search.await.map_err(|error| Status::internal(error.to_string()))?;
-    leader.add_hot_keys(mailbox, &mut found).await;
+    leader.nodes().add_hot_keys(mailbox, &mut found).await;
     let now = leader.clock().now();
     let mut regions = Vec::new();
     for hot in found {

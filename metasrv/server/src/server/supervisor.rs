@@ -72,20 +72,21 @@ impl SupervisorService {
                     "suspect_region_ids: must have at most {MAX_SUSPECTS} ids"
                 )));
             }
-            leader.note_crash_suspects(
+            leader.quarantine().note_crash_suspects(
                 &node,
                 request.incarnation_nonce,
                 suspects.iter().copied().map(RegionId).collect(),
             );
         }
         let ended = leader
+            .registrar()
             .confirm_exit(&node, request.incarnation_nonce, &how)
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
         let recorded = leader.nodes().get(&node).and_then(|entry| entry.holder.current());
         let newer_is_known =
             ended.is_none() && recorded.is_some_and(|recorded| recorded.epoch > request.node_epoch);
-        Ok(CertifyEndResponse { term: leader.term().0, newer_is_known })
+        Ok(CertifyEndResponse { term: leader.leadership().term().0, newer_is_known })
     }
 
     async fn handle_leave(&self, request: &LeaveRequest) -> Result<LeaveResponse, Status> {
@@ -102,13 +103,13 @@ impl SupervisorService {
 async fn apply_leave(shared: &ReplicaState, request: &LeaveRequest) -> Result<LeaveResponse, Status> {
     let leader = leader_for_installation(shared, request.installation)?;
     let node = NodeKey::datanode(ClusterId(request.cluster_id), NodeId(request.node_id));
-    let term = leader.term().0;
+    let term = leader.leadership().term().0;
     if let Some(mut entry) = leader.nodes().get_mut(&node) {
         entry.is_leaving |= entry.holder.current().is_some_and(|it| it.nonce == request.incarnation_nonce);
     }
     if request.writes_ended {
         let how = "graceful shutdown, with all writes finished";
-        let ended = leader.confirm_exit(&node, request.incarnation_nonce, how).await;
+        let ended = leader.registrar().confirm_exit(&node, request.incarnation_nonce, how).await;
         ended.map_err(|error| Status::unavailable(error.to_string()))?;
         return Ok(LeaveResponse { term, why: String::new() });
     }
@@ -125,10 +126,10 @@ async fn apply_leave(shared: &ReplicaState, request: &LeaveRequest) -> Result<Le
 /// the node has none yet.
 fn leader_for_installation(shared: &ReplicaState, installation: u64) -> Result<Arc<ActiveLeader>, Status> {
     let leader = grpc_status::require_leader(shared)?;
-    if installation != 0 && installation != leader.installation() {
+    if installation != 0 && installation != leader.leadership().installation() {
         return Err(Status::invalid_argument(format!(
             "installation: the datanode belongs to {installation:016x}, but this cluster is {:016x}",
-            leader.installation()
+            leader.leadership().installation()
         )));
     }
     Ok(leader)

@@ -157,10 +157,12 @@ impl Assessor {
     /// Makes the assessment unhealthy if the lag lets leases expire. A datanode counts its lease from the time at which it
     /// sent the heartbeat, so the leader's own counts do not show that.
     fn explain_overload(&self, assessment: &mut Assessment) {
-        let Some(leader) = self.shared.leading().filter(|leader| leader.is_shedding()) else { return };
+        let Some(leader) = self.shared.leading().filter(|leader| leader.pacing().is_shedding()) else {
+            return;
+        };
         let lag = self.shared.metrics.lags.get().own.peak();
         if lag.saturating_mul(2) + leader.nodes().heartbeat_interval() < self.region_lease
-            || (leader.leadership().fencing().is_relied_on() && assessment.verdict == Verdict::Healthy.name())
+            || (leader.fencing().is_relied_on() && assessment.verdict == Verdict::Healthy.name())
         {
             return;
         }
@@ -317,8 +319,8 @@ impl Assessor {
             self.report_overload(now);
             let before = self.state().clone();
             self.update_state(now);
-            if let Some(leader) = self.shared.leading().filter(|leader| leader.term() > told) {
-                told = leader.term();
+            if let Some(leader) = self.shared.leading().filter(|leader| leader.leadership().term() > told) {
+                told = leader.leadership().term();
                 // The datanodes may all reconnect before the next assessment.
                 self.shared.disruption.lock().record_fault(now);
                 let why = self.explain_leader_change(&leader, before, now).await;
@@ -344,8 +346,8 @@ impl Assessor {
             Some(leader) => {
                 let regions = u64::try_from(self.shared.metrics.regions.get()).unwrap_or_default();
                 (
-                    Some((self.name.clone(), leader.term(), now)),
-                    Some((regions, leader.leadership().fencing().state() == metasrv_leader::FencingMode::On)),
+                    Some((self.name.clone(), leader.leadership().term(), now)),
+                    Some((regions, leader.fencing().state() == metasrv_leader::FencingMode::On)),
                 )
             }
             None => {
@@ -409,15 +411,16 @@ impl Assessor {
         let stored = match predecessor.filter(|it| Term(it.term) >= term) {
             Some(stored) => Some(stored.clone()),
             None => {
-                let key = leader.keys().term_record(term);
+                let key = leader.writer().keys().term_record(term);
                 let read = tokio::time::timeout(OUTAGE_THRESHOLD, self.store.get(&key)).await;
                 read.ok().and_then(|read| record::decode::<TermRecord>(&read.ok()??).ok())
             }
         };
         let name = stored.as_ref().map(|it| it.name.clone()).filter(|it| !it.is_empty()).unwrap_or(name);
         // The old leader's key can stay visible for one election TTL after an etcd outage.
-        let is_recent =
-            |(_, at): &(Duration, BootTime)| led_at.since(*at) <= leader.timing().election_ttl * 2;
+        let is_recent = |(_, at): &(Duration, BootTime)| {
+            led_at.since(*at) <= leader.leadership().timing().election_ttl * 2
+        };
         if let Some((silence, _)) = before.last_outage.filter(is_recent) {
             return format!("etcd did not answer for {}, and {name} stepped down", format_duration(silence));
         }

@@ -42,7 +42,7 @@ pub fn assess(state: &mut ControlState, now: BootTime) -> Assessment {
             });
         }
         let restarts = cx.settings.restarts_until(&key, now).is_some();
-        let (missing, examined) = cx.leader.count_writers(&mut entry, restarts, &mut census, now);
+        let (missing, examined) = cx.leader.leases().count_writers(&mut entry, restarts, &mut census, now);
         faults.extend(missing.map(|region| (restarts, key, region)));
         steps = steps.saturating_add(examined).saturating_add(1);
     }
@@ -90,7 +90,7 @@ fn summary(cx: &Context, census: &WriterCounts, now: BootTime) -> String {
                  leases last at most another {}",
                 format_duration(led),
                 census.unconfirmed,
-                format_duration(cx.leader.timing().region_lease.saturating_sub(led)),
+                format_duration(cx.leader.leadership().timing().region_lease.saturating_sub(led)),
             )
         }
         Verdict::Settling => format!(

@@ -89,7 +89,7 @@ impl Diagnosis<'_> {
         let (cx, now) = (self.cx, self.now);
         let regions = self.in_scope(region, node.failures.keys().copied());
         self.quarantined.collect(&cx.leader, node, regions, now);
-        let fault = if cx.leader.contact(node, now) != Contact::Heard {
+        let fault = if cx.leader.nodes().contact(node, now) != Contact::Heard {
             self.restart(key, node, region).unwrap_or_else(|| self.absence(key, node, region))
         } else if node.regions.get(&region).is_some_and(|route| route.awaits_recovery()) {
             restore_fault(cx, key, region)
@@ -152,11 +152,11 @@ impl Diagnosis<'_> {
     fn absence(&mut self, key: &NodeKey, node: &Node, region: RegionId) -> Fault {
         let (cx, now) = (self.cx, self.now);
         let (leader, silence) = (&cx.leader, presence::silence(cx, node, now));
-        let leased_for = match node.is_dead() || leader.leadership().fencing().is_relied_on_for(&node.storage)
-        {
+        let leased_for = match node.is_dead() || leader.fencing().is_relied_on_for(&node.storage) {
             true => Duration::ZERO,
             false => {
-                let own = node.holder.last_grant().map_or(now, |at| at + leader.timing().grant_wait());
+                let own =
+                    node.holder.last_grant().map_or(now, |at| at + leader.leadership().timing().grant_wait());
                 own.max(leader.leadership().old_leases_expired_at()).since(now)
             }
         };
@@ -172,7 +172,8 @@ impl Diagnosis<'_> {
                 && !leader.metrics().found.has(Kind::FailoverRejected, "", now);
             let regions = self.in_scope(region, node.regions.keys().copied());
             let moves = self.targets.check(cx, (key, node), regions, Source::Absent) && !is_held && can_store;
-            let waited_for = if is_lost || node.is_dead() { silence } else { leader.timing().region_lease };
+            let waited_for =
+                if is_lost || node.is_dead() { silence } else { leader.leadership().timing().region_lease };
             let left = waited_for.saturating_sub(silence).max(leased_for);
             let sidecar_of = node.sidecar_keyspace(key);
             (FaultKind::Absent { absence: Absence::of_node(node), moves, sidecar_of }, moves.then_some(left))
@@ -202,7 +203,9 @@ impl Diagnosis<'_> {
     /// Examines a datanode that sends heartbeats but does not write to the region.
     fn open_failure(&mut self, key: &NodeKey, node: &Node, region: RegionId) -> Fault {
         let (cx, now) = (self.cx, self.now);
-        if let Some(why) = cx.leader.recovery().behind.get(&region).filter(|_| !node.lacks_data_of(region)) {
+        if let Some(why) =
+            cx.leader.recovery().status().behind.get(&region).filter(|_| !node.lacks_data_of(region))
+        {
             let text = format!("region {region} stays closed on {}: {why}", node.storage_name());
             return Fault::new(FaultKind::StorageBehind, key, text);
         }
@@ -260,7 +263,7 @@ impl Diagnosis<'_> {
 
 /// Returns the fault of a region that waits for the recovery after a restore.
 fn restore_fault(cx: &Context, key: &NodeKey, region: RegionId) -> Fault {
-    let status = cx.leader.recovery();
+    let status = cx.leader.recovery().status();
     if let Some(why) = status.held.get(&region) {
         let text = match status.held.len() {
             1 => format!("region {region} is held after a restore: {why}"),

@@ -51,7 +51,7 @@ pub fn region(
                     record.key, record.why
                 )
             }
-            None => cx.leader.region_not_found(region),
+            None => cx.leader.nodes().region_not_found(region),
         })
     };
     let (node, epoch) = cx.leader.nodes().route_of(region).ok_or_else(not_found)?;
@@ -60,7 +60,7 @@ pub fn region(
         let group = entry.regions.get(&region).and_then(|known| known.group().cloned());
         (
             group,
-            cx.leader.writer_of(&entry, region, now),
+            cx.leader.leases().writer_of(&entry, region, now),
             cx.leader.nodes().health(&entry, &cx.leader.nodes().silence_clock(), now),
         )
     };
@@ -70,10 +70,14 @@ pub fn region(
     let groups = view::groups(cx, node.cluster, &group.as_deref().into_iter().collect());
     let snapshot = RegionSnapshot::lookup(&cx.leader, &node, region);
     let mut placement = placement_opinions(&candidates, groups.get(label), &node, snapshot.needs());
-    if cx.leader.placements().contains(region)
+    if cx.leader.followers().placements().contains(region)
         && let Ok(to) = TargetChooser::new(cx, node, &candidates).choose(region)
     {
-        rank_first(&mut placement, to.0, cx.leader.follower_state(region, &NodeKey { id: to, ..node }));
+        rank_first(
+            &mut placement,
+            to.0,
+            cx.leader.followers().follower_state(region, &NodeKey { id: to, ..node }),
+        );
     }
     Ok(ExplainRegionResponse {
         region_id: region.0,
@@ -87,13 +91,14 @@ pub fn region(
         placement,
         events: Vec::new(),
         writer: writer.name().to_owned(),
-        pinned: cx.leader.find_route(region).is_some_and(|(_, route)| route.attributes.pinned),
+        pinned: cx.leader.nodes().find_route(region).is_some_and(|(_, route)| route.attributes.pinned),
         causes: causes::for_regions(cx, writer.is_missing().then_some((node, region)), Scope::Region, now),
         wanted_followers: cx
             .leader
+            .nodes()
             .find_route(region)
             .map_or(0, |(_, it)| cx.leader.wanted_followers(region, &it)),
-        followers: cx.leader.describe_followers(region, &node, now),
+        followers: cx.leader.followers().describe_followers(region, &node, now),
     })
 }
 
@@ -131,7 +136,7 @@ fn verdict(
         return "the region is being split, merged or unpinned".to_owned();
     }
     let quarantined =
-        cx.leader.nodes().get(node).and_then(|entry| cx.leader.quarantined(&entry, region, now));
+        cx.leader.nodes().get(node).and_then(|entry| cx.leader.quarantine().quarantined(&entry, region, now));
     if let Some(quarantined) = quarantined {
         return format!("the region is quarantined on {name}, because {}", quarantined.describe(now));
     }
@@ -179,7 +184,7 @@ fn describe_failover(
     if cx.settings.maintenance() {
         return Some(format!("the region waits: {}", failover_holds(cx, None, false, now).first()?.text));
     }
-    let successors = cx.leader.successors(node.cluster, [region]);
+    let successors = cx.leader.followers().successors(node.cluster, [region]);
     let entry = cx.leader.nodes().get(node)?;
     let snapshot = RegionSnapshot::from_route(&cx.leader, &entry, region, entry.regions.get(&region)?);
     let held = [snapshot.as_plan_input()];
@@ -194,9 +199,9 @@ fn describe_failover(
     let restarting = cx.settings.restarting_nodes(node.cluster, now);
     let situation = Situation {
         gone: &gone,
-        grant_wait: cx.leader.timing().grant_wait(),
+        grant_wait: cx.leader.leadership().timing().grant_wait(),
         old_leases_expired_at: cx.leader.leadership().old_leases_expired_at(),
-        storages_refuse: cx.leader.leadership().fencing().is_relied_on_for(&entry.storage),
+        storages_refuse: cx.leader.fencing().is_relied_on_for(&entry.storage),
         verdict: &verdict,
         restarting: &restarting,
         candidates,
@@ -240,7 +245,7 @@ fn describe_lease(
         );
     }
     match entry.regions.granted_at(&region).map(|at| format_duration(now.since(at))) {
-        Some(ago) if cx.leader.is_writable(entry, region, now) => {
+        Some(ago) if cx.leader.nodes().is_writable(entry, region, now) => {
             format!("{name} holds the region under epoch {epoch}, with a lease that was renewed {ago} ago")
         }
         Some(ago) => {

@@ -37,7 +37,7 @@ pub fn fault(
             "has failed requests to {} for {}, such as region {}: {}",
             format_count(node.failing_regions(), "region"),
             format_duration(now.since(health.failing.since)),
-            health.failing.listed_on(node).next().unwrap_or(region),
+            health.failing.listed_on(&node.regions).next().unwrap_or(region),
             health.request_error,
         );
         of_node(FaultKind::RequestsFail { moves }, what, health.failing.since)

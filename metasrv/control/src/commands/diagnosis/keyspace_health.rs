@@ -23,7 +23,7 @@ pub fn assess(
     now: BootTime,
 ) -> Result<(AssessKeyspaceResponse, BTreeSet<PoolKey>), ControlError> {
     let leader = &cx.leader;
-    let id = leader.ready_keyspaces().iter().find(|(_, it)| it.name == name).map(|(id, _)| *id);
+    let id = leader.keyspaces().ready_keyspaces().iter().find(|(_, it)| it.name == name).map(|(id, _)| *id);
     let is_own = |route: &Region| route.range().is_some_and(|range| Some(range.keyspace_id()) == id);
     let datanodes = || leader.nodes().iter().filter(|node| node.key().role == Role::Datanode);
     let naming = datanodes().filter(|node| !node.keyspaces.is_empty() && serves(&node.keyspaces, name));
@@ -35,7 +35,7 @@ pub fn assess(
         view::for_each_region(leader, &key, |node, region, route| {
             has_others |= !is_own(route);
             if is_own(route) {
-                let writer = leader.writer_of(node, region, now);
+                let writer = leader.leases().writer_of(node, region, now);
                 census.count(writer, 1, restarts);
                 missing = missing.or(writer.is_missing().then_some(region));
             }
@@ -52,13 +52,13 @@ pub fn assess(
     for node in datanodes().filter(|node| pools.contains(&node.pool(node.key()))) {
         members.insert(node.key().to_string());
         response.nodes += 1;
-        response.nodes_connected += u64::from(leader.contact(&node, now) == Contact::Heard);
+        response.nodes_connected += u64::from(leader.nodes().contact(&node, now) == Contact::Heard);
     }
     let concerns_keyspace = |subject: &str| match subject.split_once(' ') {
         Some(("keyspace", other)) => other == name,
         Some(("storage", storage)) => pools.iter().any(|pool| pool.storage() == storage),
         Some(("region", region)) => {
-            let route = region.parse().ok().and_then(|region| leader.find_route(RegionId(region)));
+            let route = region.parse().ok().and_then(|region| leader.nodes().find_route(RegionId(region)));
             route.is_none_or(|(_, route)| is_own(&route))
         }
         _ => !subject.starts_with("datanode-") || members.contains(subject),
@@ -67,7 +67,7 @@ pub fn assess(
         leader.metrics().found.current(now).into_iter().filter(|it| concerns_keyspace(&it.subject));
     response.conditions = conditions.map(|it| it.to_wire(now)).collect();
     if id.is_none() && response.conditions.iter().all(|it| it.name != Kind::KeyspaceMissing.name()) {
-        return Err(ControlError::NotFound(leader.keyspace_not_found(name)));
+        return Err(ControlError::NotFound(leader.keyspaces().keyspace_not_found(name)));
     }
     response.assessment = Some(assessment::describe(cx, &census, faults, scope, now));
     Ok((response, pools))

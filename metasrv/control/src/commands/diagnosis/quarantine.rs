@@ -28,10 +28,13 @@ impl QuarantinedRegions {
         regions: impl Iterator<Item = RegionId>,
         now: BootTime,
     ) {
-        let regions =
-            regions.filter(|id| !leader.recovery().behind.contains_key(id) && !node.lacks_data_of(*id));
-        self.0
-            .extend(regions.filter_map(|id| Some((id, leader.quarantined(node, id, now)?))).take(MAX_NAMED));
+        let regions = regions
+            .filter(|id| !leader.recovery().status().behind.contains_key(id) && !node.lacks_data_of(*id));
+        self.0.extend(
+            regions
+                .filter_map(|id| Some((id, leader.quarantine().quarantined(node, id, now)?)))
+                .take(MAX_NAMED),
+        );
     }
 
     pub fn contains(&self, region: RegionId) -> bool {

@@ -221,7 +221,7 @@ async fn a_new_scheduler_obeys_claims_epochs_and_maintenance() {
 async fn a_task_that_panics_ends_the_term() {
     let world = World::new(1, 0).await;
     assert_eq!(world.leader.control().send(Submit(Panics)).await.unwrap_err(), ControlError::Ended);
-    assert!(!world.leader.leads(world.clock.now()));
+    assert!(!world.leader.leadership().leads(world.clock.now()));
 }
 
 #[tokio::test(start_paused = true)]

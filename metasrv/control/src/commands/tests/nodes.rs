@@ -241,7 +241,7 @@ async fn a_process_that_is_about_to_end_is_drained_and_its_node_is_not_cordoned(
     let count = |kinds: &[String], wanted: &str| kinds.iter().filter(|kind| *kind == wanted).count();
     let kinds = world.event_kinds().await;
     assert_eq!((count(&kinds, "drain_begun"), count(&kinds, "migration_begun")), (1, 2), "{kinds:?}");
-    assert!(world.leader.confirm_exit(&node(1), 1, "a test").await.unwrap().is_some());
+    assert!(world.leader.registrar().confirm_exit(&node(1), 1, "a test").await.unwrap().is_some());
     world.advance(2, [2]).await;
     let kinds = world.event_kinds().await;
     assert_eq!((count(&kinds, "drain_cancelled"), count(&kinds, "node_cordoned")), (1, 0), "{kinds:?}");

@@ -49,7 +49,7 @@ async fn a_dropped_region_has_no_route_and_its_node_is_told_to_close_it() {
         region: RegionId(region),
         epoch: metasrv_core::id::Epoch(3),
     };
-    let grant = || world.leader.grant(&node(1), process(1), vec![held(101), held(102)]).unwrap();
+    let grant = || world.leader.leases().grant(&node(1), process(1), vec![held(101), held(102)]).unwrap();
     assert_eq!(grant().closeable, []);
     assert_eq!(world.drop_region(101).await, Ok(3));
     assert_eq!(world.store.get(&keys().region(RegionId(101))).await.unwrap(), None);
@@ -79,7 +79,7 @@ async fn an_explanation_says_who_holds_a_region_what_it_waits_for_and_where_it_w
     assert!(world.verdict(101).await.contains("has not been instructed to open the region yet"));
     let reported =
         vec![metasrv_core::grant::Reported { region: RegionId(101), epoch: metasrv_core::id::Epoch(3) }];
-    assert!(world.leader.grant(&node(1), process(1), reported).is_some());
+    assert!(world.leader.leases().grant(&node(1), process(1), reported).is_some());
     let verdict = world.verdict(101).await;
     assert!(verdict.starts_with("datanode 1 holds the region under epoch 3"), "{verdict}");
 
@@ -151,10 +151,11 @@ async fn what_is_not_whole_goes_with_the_next_leader() {
         settings: None,
         reason: String::new(),
     };
-    let (made, regions) = world.leader.create_keyspace(&world.pushers, new("whole", 4)).await.unwrap();
+    let (made, regions) =
+        world.leader.keyspaces().create_keyspace(&world.pushers, new("whole", 4)).await.unwrap();
     assert_eq!((made.regions, regions.len(), made.incomplete), (4, 2, false));
     assert!(matches!(
-        world.leader.create_keyspace(&world.pushers, new("whole", 4)).await,
+        world.leader.keyspaces().create_keyspace(&world.pushers, new("whole", 4)).await,
         Err(KeyspaceError::Taken(_))
     ));
     let record =
@@ -169,9 +170,12 @@ async fn what_is_not_whole_goes_with_the_next_leader() {
     assert_eq!(world.leader.nodes().route_of(RegionId(900)), None);
     assert_eq!(world.store.list(&keys().regions()).await.unwrap().records.len(), 4, "the other one is whole");
     assert_refused(world.drop_region(1).await, "metactl keyspace drop whole");
-    assert_eq!(world.leader.drop_keyspace("whole", "a test").await.unwrap(), 4);
+    assert_eq!(world.leader.keyspaces().drop_keyspace("whole", "a test").await.unwrap(), 4);
     assert_eq!(world.store.list(&keys().regions()).await.unwrap().records.len(), 0);
-    assert!(matches!(world.leader.drop_keyspace("whole", "").await, Err(KeyspaceError::Missing(_))));
+    assert!(matches!(
+        world.leader.keyspaces().drop_keyspace("whole", "").await,
+        Err(KeyspaceError::Missing(_))
+    ));
 }
 
 #[tokio::test(start_paused = true)]
@@ -191,7 +195,7 @@ async fn an_unknown_name_is_refused_with_the_names_that_exist() {
     let cancel = metasrv_proto::admin::CancelProcedureRequest { id: 9, reason: String::new() };
     let cancelled = world.leader.control().send(cancel).await;
     assert_eq!(message(cancelled.unwrap_err()), "procedure 9 is not running. No procedure is running");
-    let dropped = world.leader.drop_keyspace("ordres", "").await;
+    let dropped = world.leader.keyspaces().drop_keyspace("ordres", "").await;
     assert_eq!(dropped.unwrap_err().to_string(), "there is no keyspace \"ordres\". There are no keyspaces");
 }
 
@@ -201,7 +205,7 @@ async fn errors_about_the_bounds_of_a_hash_keyspace_speak_of_hashes() {
     let (name, cluster) = ("users".to_owned(), metasrv_core::id::ClusterId(0));
     let (bounds, reason) = (Vec::new(), String::new());
     let new = NewKeyspace { name, hashed: Some(2), bounds, cluster, settings: None, reason };
-    world.leader.create_keyspace(&world.pushers, new).await.unwrap();
+    world.leader.keyspaces().create_keyspace(&world.pushers, new).await.unwrap();
     let control = world.leader.control();
     let split = SplitRequest { keyspace: "users".into(), at: "user-17".into(), ..SplitRequest::default() };
     let error = control.send(split).await.unwrap_err().to_string();

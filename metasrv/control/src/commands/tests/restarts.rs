@@ -59,7 +59,10 @@ async fn restart(nodes: u64, regions: u64) -> (Duration, usize) {
     let (began, before) = (world.clock.now(), slow.commits.load(Ordering::Relaxed));
     let restarted = (1..=nodes).map(async |id| {
         let successor = Incarnation { epoch: 8, nonce: id };
-        while leader.identify(&node(id), successor, "h:1", Handshake::default(), Duration::from_secs(1)).await
+        while leader
+            .registrar()
+            .identify(&node(id), successor, "h:1", Handshake::default(), Duration::from_secs(1))
+            .await
             != ProcessStatus::Current
         {
             tokio::time::sleep(Duration::from_millis(10)).await;

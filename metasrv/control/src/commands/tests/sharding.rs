@@ -29,7 +29,7 @@ impl World {
             settings: Some(KeyspaceSettings { auto: auto.into(), ..KeyspaceSettings::default() }),
             reason: String::new(),
         };
-        self.leader.create_keyspace(&self.pushers, new).await.unwrap();
+        self.leader.keyspaces().create_keyspace(&self.pushers, new).await.unwrap();
     }
 
     fn regions_of(&self, id: u64) -> Vec<(RegionId, Epoch)> {
@@ -47,7 +47,7 @@ impl World {
         };
         let stats: Vec<RegionStat> = regions.iter().map(stat).collect();
         let all = units * i64::try_from(stats.len()).unwrap();
-        self.leader.record_loads(&node(id), self.process(id), all, &stats, self.clock.now());
+        self.leader.reports().record_loads(&node(id), self.process(id), all, &stats, self.clock.now());
     }
 
     /// Advances time while these datanodes send heartbeats and renew the leases of their regions.
@@ -56,7 +56,7 @@ impl World {
             self.advance(1, ids.clone()).await;
             for id in ids.clone() {
                 let held = self.regions_of(id).into_iter().map(|(region, epoch)| Reported { region, epoch });
-                self.leader.grant(&node(id), self.process(id), held.collect());
+                self.leader.leases().grant(&node(id), self.process(id), held.collect());
             }
         }
     }
@@ -79,7 +79,7 @@ impl World {
 
     async fn configure(&self, change: ConfigureKeyspaceRequest) {
         let change = ConfigureKeyspaceRequest { name: "orders".to_owned(), ..change };
-        self.leader.configure_keyspace(&change).await.unwrap();
+        self.leader.keyspaces().configure_keyspace(&change).await.unwrap();
     }
 
     async fn planned_rebalance(&self) -> metasrv_proto::admin::RebalanceResponse {
@@ -123,7 +123,7 @@ async fn regions_leave_the_busier_datanode_where_that_is_wanted() {
         auto: Some(AutoSharding::On.into()),
         ..ConfigureKeyspaceRequest::default()
     };
-    let changed = world.leader.configure_keyspace(&on).await.unwrap();
+    let changed = world.leader.keyspaces().configure_keyspace(&on).await.unwrap();
     assert_eq!(changed.settings.map(|it| (it.auto(), it.weight)), Some((AutoSharding::On, 100)));
     world.serve(31, [1, 2]).await;
     let history = world.history().await;
@@ -238,7 +238,7 @@ async fn sharding_waits_for_load_but_not_for_an_impossible_failover() {
         auto: Some(AutoSharding::Off.into()),
         ..ConfigureKeyspaceRequest::default()
     };
-    world.leader.configure_keyspace(&off).await.unwrap();
+    world.leader.keyspaces().configure_keyspace(&off).await.unwrap();
     world.assert_paused("Sharding by load is off").await;
     let missing = AdviseRequest { keyspace: "others".to_owned() };
     let missing = world.leader.control().send(missing).await;
@@ -261,7 +261,7 @@ async fn regions_of_a_keyspace_go_only_where_they_may_be() {
         settings: Some(KeyspaceSettings { zones: vec!["a".to_owned()], ..KeyspaceSettings::default() }),
         reason: String::new(),
     };
-    world.leader.create_keyspace(&world.pushers, new).await.unwrap();
+    world.leader.keyspaces().create_keyspace(&world.pushers, new).await.unwrap();
     let spread = || [1, 2, 3, 4].map(|id| world.regions_of(id).len());
     assert_eq!(spread(), [10, 10, 0, 0]);
     let region = world.regions_of(1)[0].0.0;
@@ -277,7 +277,7 @@ async fn regions_of_a_keyspace_go_only_where_they_may_be() {
         zones: Some(Default::default()),
         ..Default::default()
     };
-    world.leader.configure_keyspace(&anywhere).await.unwrap();
+    world.leader.keyspaces().configure_keyspace(&anywhere).await.unwrap();
     assert_eq!(world.migrate(region, Some(3)).await, Ok(3));
 }
 
@@ -286,8 +286,16 @@ async fn regions_of_a_keyspace_go_only_where_they_may_be() {
 async fn keyspaces_have_a_million_regions_at_most() {
     let world = World::new(1, 5).await;
     world.keyspace(Some(3), &[], AutoSharding::Off).await;
-    assert!(world.leader.check_region_limit(999_997).is_ok());
-    assert!(world.leader.check_region_limit(999_998).unwrap_err().to_string().contains("already have 3"));
+    assert!(world.leader.keyspaces().check_region_limit(999_997).is_ok());
+    assert!(
+        world
+            .leader
+            .keyspaces()
+            .check_region_limit(999_998)
+            .unwrap_err()
+            .to_string()
+            .contains("already have 3")
+    );
 }
 
 #[track_caller]
@@ -353,7 +361,7 @@ async fn a_mistyped_zone_is_reported_before_a_datanode_fails() {
         let zones = Some(metasrv_proto::admin::Zones { names });
         world.configure(ConfigureKeyspaceRequest { zones, ..Default::default() }).await;
         world.advance(1, 1..=3).await;
-        let warning = world.leader.keyspace_warnings("orders").pop();
+        let warning = world.leader.keyspaces().keyspace_warnings("orders").pop();
         (warning, world.condition(Kind::NoSuccessor), world.condition(Kind::OutsideZones))
     };
     let (warning, stranded, outside) = allow(&["eu-west1a"]).await;
@@ -377,13 +385,13 @@ async fn a_keyspace_on_several_storages_causes_a_warning() {
     world.keyspace(Some(6), &[], AutoSharding::Off).await;
     world.advance(1, 1..=3).await;
     let storages = "blue (datanode 3) and red (datanodes 1 and 2)";
-    assert_contains(world.leader.keyspace_warnings("orders").first(), storages);
+    assert_contains(world.leader.keyspaces().keyspace_warnings("orders").first(), storages);
     assert_contains(world.condition(Kind::KeyspaceSpansStorages), storages);
-    world.leader.drop_keyspace("orders", "").await.unwrap();
+    world.leader.keyspaces().drop_keyspace("orders", "").await.unwrap();
     world.serves_only(3, &["queue"]);
     world.keyspace(Some(6), &[], AutoSharding::Off).await;
     world.advance(1, 1..=3).await;
-    assert!(world.leader.keyspace_warnings("orders").is_empty());
+    assert!(world.leader.keyspaces().keyspace_warnings("orders").is_empty());
     assert_eq!(world.condition(Kind::KeyspaceSpansStorages), None);
 }
 
@@ -405,7 +413,7 @@ async fn rebalance_names_what_it_leaves_out() {
     let planned = world.planned_rebalance().await;
     assert_eq!((planned.moves.len(), planned.left_out.len()), (5, 0), "an idle keyspace is even by count");
     // Datanode 3 now has load outside the keyspace.
-    world.leader.record_loads(&node(3), world.process(3), 100_000, &[], world.clock.now());
+    world.leader.reports().record_loads(&node(3), world.process(3), 100_000, &[], world.clock.now());
     left_out("regions of keyspaces with --auto on (orders)").await;
     let auto = Some(AutoSharding::Advise.into());
     world.configure(ConfigureKeyspaceRequest { auto, ..Default::default() }).await;
@@ -422,7 +430,7 @@ async fn a_failed_step_is_reported_and_retried_less_and_less_often() {
     world.keyspace(Some(1), &[], AutoSharding::On).await;
     world.configure(ConfigureKeyspaceRequest { max_bytes: Some(1_000), ..Default::default() }).await;
     let stat = RegionStat { region_id: 1, approximate_bytes: 2_000, ..RegionStat::default() };
-    world.leader.record_loads(&node(1), world.process(1), 0, &[stat], world.clock.now());
+    world.leader.reports().record_loads(&node(1), world.process(1), 0, &[stat], world.clock.now());
     world.serve(WARM_UP_SECS + 5, [1]).await;
     for _ in 0..60 {
         let advice = world.advice().await;
@@ -470,7 +478,7 @@ async fn a_failover_slows_down_while_its_targets_lag_and_still_ends() {
     world.create(NewRegions { on: Some(NodeId(1)), ..new_regions(9_000) }).await.unwrap();
     for id in 2..=4 {
         let nothing = metasrv_proto::admin::RegionSet { complete: true, ..Default::default() };
-        world.leader.grant_set(&node(id), world.process(id), &nothing, &[], world.clock.now());
+        world.leader.leases().grant_set(&node(id), world.process(id), &nothing, &[], world.clock.now());
     }
     let left = || world.leader.nodes().get(&node(1)).unwrap().regions.len();
     let began = world.clock.now();
@@ -495,9 +503,9 @@ async fn queries_for_hot_keys_are_shared_and_limited() {
     let stream = &world.streams[0].0;
     stream.drain().for_each(drop);
     let count_keys = async || {
-        let mut regions = world.leader.hot_regions(None, |_| true, 10);
+        let mut regions = world.leader.nodes().hot_regions(None, |_| true, 10);
         assert_eq!(regions.len(), 3);
-        world.leader.add_hot_keys(&mailbox, &mut regions).await;
+        world.leader.nodes().add_hot_keys(&mailbox, &mut regions).await;
         regions.iter().filter(|hot| hot.hot_key.is_some()).count()
     };
     let enable = || world.leader.nodes().get_mut(&node(1)).unwrap().hot_keys = Some(Arc::default());

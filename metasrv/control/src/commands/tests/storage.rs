@@ -37,6 +37,7 @@ impl World {
     fn lead_all(&self, id: u64) -> Vec<Reported> {
         let held = self.routed(id);
         self.leader
+            .leases()
             .grant(&node(id), self.process(id), held)
             .map(|granted| granted.renewed)
             .unwrap_or_default()
@@ -98,7 +99,7 @@ async fn a_node_that_comes_with_an_empty_disk_is_granted_nothing_that_was_on_the
     world.restart(1, "b").await;
     world.advance(20, [1]).await;
     assert_eq!(world.lead_all(1), [], "region 1 and 2 are in storage a");
-    let granted = world.leader.grant(&node(1), world.process(1), Vec::new()).unwrap();
+    let granted = world.leader.leases().grant(&node(1), world.process(1), Vec::new()).unwrap();
     assert_eq!(granted.to_open, [], "nor is it told to open them");
     let verdict = world.verdict(1).await;
     assert!(
@@ -124,7 +125,10 @@ async fn a_region_whose_datanode_is_not_heard_has_no_writer() {
     let is_leased_and_writable = |world: &World, region: u64| {
         let entry = world.leader.nodes().get(&node(world.owner(region))).unwrap();
         let (region, now) = (RegionId(region), world.clock.now());
-        (world.leader.is_leased(&entry, region, now), world.leader.is_writable(&entry, region, now))
+        (
+            world.leader.nodes().is_leased(&entry, region, now),
+            world.leader.nodes().is_writable(&entry, region, now),
+        )
     };
     assert_eq!(is_leased_and_writable(&world, 1), (true, true));
     world.advance(3, [2]).await;
@@ -179,7 +183,7 @@ async fn what_is_lost_is_said_and_given_up_only_where_it_is_lost() {
         decode(&world.store.get(&keys().region(RegionId(1))).await.unwrap().unwrap()).unwrap();
     assert_eq!((route.loss_accepted_epoch, route.epoch, route.storage.as_str()), (2, 2, ""));
     assert!(world.event_kinds().await.contains(&"region_loss_accepted".to_owned()));
-    let told = world.leader.opening_targets(&node(2), &world.routed(2));
+    let told = world.leader.opener().opening_targets(&node(2), &world.routed(2));
     assert_eq!(told.iter().map(|told| told.loss_accepted).collect::<Vec<_>>(), [true, false]);
     assert_eq!(world.lead_all(2).len(), 2);
     // The region has data again, now in storage `b`.
@@ -199,7 +203,11 @@ async fn a_node_that_cannot_open_regions_gets_no_others_and_loses_them() {
             error: "disk full".to_owned(),
             ..Default::default()
         };
-        world.leader.record_open_outcomes(&node(1), world.process(1), &[outcome(1), outcome(2), outcome(3)]);
+        world.leader.opener().record_open_outcomes(
+            &node(1),
+            world.process(1),
+            &[outcome(1), outcome(2), outcome(3)],
+        );
     };
     fails(0);
     assert!(world.verdict(1).await.contains("disk full"), "{}", world.verdict(1).await);
@@ -219,7 +227,7 @@ async fn a_region_that_its_node_gave_up_moves_at_once() {
     let world = World::with_storages(&["s", "s"], 2).await;
     let given_up = GivenUpRegion { region_id: 1, epoch: 1, why: "fsync failed".to_owned() };
     let stale = GivenUpRegion { epoch: 9, region_id: 2, ..given_up.clone() };
-    world.leader.record_given_up(&node(1), world.process(1), &[given_up, stale]);
+    world.leader.opener().record_given_up(&node(1), world.process(1), &[given_up, stale]);
     assert_eq!(world.lead_all(1), [Reported { region: RegionId(2), epoch: Epoch(1) }]);
     world.advance(1, [1, 2]).await;
     assert_eq!((world.owner(1), world.owner(2)), (2, 1), "of region 2 it spoke under another epoch");
@@ -367,7 +375,7 @@ async fn whoever_comes_into_doubt_is_asked_at_once() {
     world.fencing(Some(true)).await.unwrap();
     world.advance(1, 1..=3).await;
     REFUSING.set(true);
-    world.leader.on_disconnect(&node(1));
+    world.leader.reports().on_disconnect(&node(1));
     world.advance(1, 2..=3).await;
     assert_ne!(world.owner(1), 1, "its leases last for five seconds");
 }

@@ -40,7 +40,7 @@ pub async fn commit(
     (write, change): (Write, SettingChange),
     report: ReportTarget,
 ) -> CommitResult {
-    let result = leader.change_routes(&[], vec![write], report.history()).await;
+    let result = leader.routes().change_routes(&[], vec![write], report.history()).await;
     CommitResult { change, result, report }
 }
 
@@ -51,7 +51,7 @@ pub async fn commit_decommission(
     (write, change): (Write, SettingChange),
     report: ReportTarget,
 ) -> CommitResult {
-    let result = leader.decommission(&node, write, report.history()).await;
+    let result = leader.registrar().decommission(&node, write, report.history()).await;
     CommitResult { change, result, report }
 }
 
@@ -70,7 +70,7 @@ impl CommitResult {
     /// The change was not committed.
     pub fn apply(self, settings: &mut OperatorSettings, leader: &Leader) -> Result<(), ControlError> {
         let CommitResult { change, result, report } = self;
-        let term = leader.term();
+        let term = leader.leadership().term();
         let (kind, cluster_id, node_id, why) = match &report {
             ReportTarget::History(event) | ReportTarget::Log(event) => {
                 (event.kind.as_str(), event.cluster_id, event.node_id, event.why.as_str())

@@ -49,11 +49,11 @@ async fn the_end_of_a_process_is_told_once_however_often_it_is_certified() {
     let (leader, _tasks) = lead(&store).await;
     assert_eq!(identify(&leader, 1, 7).await, ProcessStatus::Current);
     for _ in 0..3 {
-        assert!(leader.confirm_exit(&node(1), 7, "exit status: 9").await.unwrap().is_some());
+        assert!(leader.registrar().confirm_exit(&node(1), 7, "exit status: 9").await.unwrap().is_some());
         sleep_secs(1).await;
     }
     assert!(
-        leader.confirm_exit(&node(1), 6, "exit status: 9").await.unwrap().is_none(),
+        leader.registrar().confirm_exit(&node(1), 6, "exit status: 9").await.unwrap().is_none(),
         "not the recorded process"
     );
     sleep_secs(1).await;
@@ -70,6 +70,7 @@ async fn a_successor_that_holds_the_lock_and_asks_twice_is_told_of_once() {
         let (leader, lock) = (Arc::clone(&leader), lock.clone());
         async move {
             leader
+                .registrar()
                 .identify(
                     &node(1),
                     process(epoch),
@@ -103,7 +104,7 @@ async fn the_brake_is_told_when_it_engages_and_when_it_is_released() {
     for _ in 0..120 {
         for id in nodes.clone() {
             let now = leader.clock().now();
-            leader.on_heartbeat(&node(id), Some(process(7)), "h:1", None, now, 0);
+            leader.reports().on_heartbeat(&node(id), Some(process(7)), "h:1", None, now, 0);
         }
         sleep_secs(1).await;
     }
@@ -130,5 +131,5 @@ async fn the_oldest_entries_go_and_so_many_stay_as_are_to_be_kept() {
     let ids: Vec<u64> =
         page.records.iter().filter_map(|stored| keys().parse_timeline_entry(&stored.key)).collect();
     assert_eq!((ids.len(), ids.first().copied()), (MAX_ENTRIES, Some(surplus + 1)));
-    assert!(leader.leads(leader.clock().now()));
+    assert!(leader.leadership().leads(leader.clock().now()));
 }

@@ -39,7 +39,7 @@ impl KeyspaceCheck {
         for name in names {
             let (kind, what) = match ids.get(name) {
                 // The condition's cure would take the name of a keyspace that is about to return.
-                None if leader.recovery().pending.is_some() => {
+                None if leader.recovery().status().pending.is_some() => {
                     problems.insert(
                         name.to_owned(),
                         format!("keyspace {name} waits for `metactl recover` to finish"),
@@ -59,7 +59,7 @@ impl KeyspaceCheck {
                 },
             };
             let condition = (kind, format!("keyspace {name}"));
-            leader.raise_condition(
+            leader.metrics().found.raise(
                 kind,
                 &condition.1,
                 &format!("an application needs this keyspace, which {what}"),

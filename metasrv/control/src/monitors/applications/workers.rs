@@ -97,7 +97,8 @@ impl Mover<'_> {
     fn movable(&self, key: &NodeKey) -> Vec<RegionId> {
         let Some(node) = self.cx.leader.nodes().get(key) else { return Vec::new() };
         let is_free = |id: &RegionId| {
-            self.cx.leader.is_leased(&node, *id, self.now) && view::busy_reason(self.cx, *id).is_none()
+            self.cx.leader.nodes().is_leased(&node, *id, self.now)
+                && view::busy_reason(self.cx, *id).is_none()
         };
         node.regions.keys().copied().filter(is_free).take(MAX_CONSIDERED).collect()
     }
@@ -142,11 +143,12 @@ impl Mover<'_> {
                 !node.is_in_doubt(*id) && node.regions.get(id).is_some_and(|it| !it.attributes.pinned)
             });
         }
-        if let Some(((0, _), region)) = regions.into_iter().map(|id| (leader.strikes(id), id)).min()
+        if let Some(((0, _), region)) =
+            regions.into_iter().map(|id| (leader.quarantine().strikes(id), id)).min()
             && self.migrate(region, worker.id, "a new worker must show that its calls succeed")
         {
             // A bad release crashes in one trial after another, which must not add up against the region.
-            self.cx.leader.record_migration(region);
+            self.cx.leader.quarantine().record_migration(region);
         }
         true
     }

@@ -46,11 +46,11 @@ impl Instructor {
                 let is_due = |target: &RegionTarget| {
                     let region = RegionId(target.region_id);
                     // The pass may be outdated. An instruction to follow would also end a migration's candidate.
-                    let is_current =
-                        !moving.contains(&region) && cx.leader.placements().lists(region, &node) != closes;
+                    let is_current = !moving.contains(&region)
+                        && cx.leader.followers().placements().lists(region, &node) != closes;
                     is_current
                         && !sent.contains_key(&(target.region_id, target.epoch, closes))
-                        && (closes || cx.leader.may_follow(&node, region))
+                        && (closes || cx.leader.quarantine().may_follow(&node, region))
                 };
                 let due: Vec<RegionTarget> = targets.into_iter().filter(is_due).take(MAX_TARGETS).collect();
                 sent.extend(due.iter().map(|target| ((target.region_id, target.epoch, closes), now)));
@@ -80,10 +80,16 @@ fn addressee(cx: &Context, node: &NodeKey) -> Option<(Incarnation, BTreeSet<Regi
 
 fn push(cx: &Context, (node, process): (&NodeKey, Incarnation), subject: &str, action: instruction::Action) {
     let leader = &cx.leader;
-    let instruction =
-        Instruction { term: leader.term().0, incarnation_nonce: process.nonce, action: Some(action) };
+    let instruction = Instruction {
+        term: leader.leadership().term().0,
+        incarnation_nonce: process.nonce,
+        action: Some(action),
+    };
     let message = cx.mailbox.new_message(node, subject, Payload::Instruction(instruction));
-    let sent =
-        cx.mailbox.push(node, wire::response_header(node, leader.term(), leader.installation()), message);
-    leader.count_instruction(subject, if sent.is_ok() { "sent" } else { "not_sent" });
+    let sent = cx.mailbox.push(
+        node,
+        wire::response_header(node, leader.leadership().term(), leader.leadership().installation()),
+        message,
+    );
+    leader.metrics().count_instruction(subject, if sent.is_ok() { "sent" } else { "not_sent" });
 }

@@ -57,7 +57,7 @@ type Reports = BTreeMap<RegionId, (Epoch, FollowerState)>;
 
 /// Runs a pass. `unrouted` has the placements for which the previous pass found no route.
 pub fn run(leader: &Leader, inputs: &Inputs, unrouted: &BTreeSet<RegionId>, now: BootTime) -> PassResult {
-    let placements = leader.placements().to_map();
+    let placements = leader.followers().placements().to_map();
     let (mut routes, mut reports) = (BTreeMap::new(), BTreeMap::new());
     for (cluster, hosts) in &inputs.hosts {
         for host in hosts {
@@ -121,7 +121,7 @@ fn collect_routes(
         let is_relevant = placements.contains_key(&id) || settings.is_some_and(|it| it.followers > 0);
         // A region that moves during the walk can appear twice.
         if is_relevant && routes.get(&id).is_none_or(|seen| seen.epoch < region.epoch) {
-            let is_node_down = matches!(leader.contact(node, now), Contact::Silent | Contact::Ended);
+            let is_node_down = matches!(leader.nodes().contact(node, now), Contact::Silent | Contact::Ended);
             let route = Route {
                 node: *key,
                 epoch: region.epoch,
@@ -139,7 +139,8 @@ fn collect_routes(
 /// Returns the reports of a datanode, or `None` if it is not connected or does not support followers.
 fn collect_reports(leader: &Leader, key: &NodeKey, now: BootTime) -> Option<Reports> {
     let node = leader.nodes().get(key)?;
-    let is_connected = node.takes_followers == Some(true) && leader.contact(&node, now) == Contact::Heard;
+    let is_connected =
+        node.takes_followers == Some(true) && leader.nodes().contact(&node, now) == Contact::Heard;
     let copies = node.follower_reports().copies.iter();
     is_connected.then(|| copies.map(|(region, report)| (*region, (report.epoch, report.state))).collect())
 }

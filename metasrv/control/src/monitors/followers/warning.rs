@@ -32,7 +32,7 @@ impl MissingFollowers {
 
     /// Adopts the census of a pass.
     pub fn update(&mut self, leader: &Leader, census: Census, now: BootTime) {
-        leader.set_follower_gauges(&census);
+        leader.metrics().set_follower_gauges(&census);
         self.incomplete_since = (census.warm < census.wanted).then(|| self.incomplete_since.unwrap_or(now));
         if std::mem::replace(&mut self.census, census) != census {
             self.raised_at = self.raised_at.map(|_| BootTime::ZERO);
@@ -65,7 +65,7 @@ impl MissingFollowers {
             "{warm} of {wanted} followers are warm{parts}. A failover without a warm follower must load \
              the region first"
         );
-        leader.raise_condition(Kind::FollowersMissing, "", &what, now);
+        leader.metrics().found.raise(Kind::FollowersMissing, "", &what, now);
         self.raised_at = Some(now);
     }
 }

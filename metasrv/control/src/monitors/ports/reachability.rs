@@ -70,7 +70,7 @@ impl ReachabilityProber {
             let survey = self.surveys.entry(result.target.node.cluster).or_default();
             apply(cx, result, survey, now);
         }
-        if now < self.next_scan || cx.leader.is_shedding() {
+        if now < self.next_scan || cx.leader.pacing().is_shedding() {
             return;
         }
         self.next_scan = now + SCAN_INTERVAL;
@@ -112,7 +112,7 @@ impl ReachabilityProber {
 
 /// Returns whether the datanode should be listening. One that is shutting down may have closed its port.
 fn is_serving(cx: &Context, node: &Node, now: BootTime) -> bool {
-    !node.is_leaving && cx.leader.contact(node, now) == Contact::Heard
+    !node.is_leaving && cx.leader.nodes().contact(node, now) == Contact::Heard
 }
 
 /// Returns whether the datanode's process seems to have exited: its stream has ended, and it has not reconnected.
@@ -184,7 +184,7 @@ fn apply(cx: &Context, result: ProbeResult, survey: &mut PortSurvey, now: BootTi
             ". It reaches no other datanode either, so it cannot tell whether clients do"
         };
         let what = format!("the datanode sends heartbeats, but {failure}{doubt}");
-        leader.raise_condition(Kind::PortUnreachable, &node.to_string(), &what, now);
+        leader.metrics().found.raise(Kind::PortUnreachable, &node.to_string(), &what, now);
         if !was_unreachable {
             leader.writer().queue_rate_limited(node_event(EventKind::PortUnreachable, &node, &what), now);
         }

@@ -102,7 +102,7 @@ impl RefusalTracker {
         if failing.is_unreachable {
             let what =
                 format!("the datanode sends heartbeats, but the leader cannot connect to {}", node.addr);
-            leader.raise_condition(Kind::PortUnreachable, &key.to_string(), &what, now);
+            leader.metrics().found.raise(Kind::PortUnreachable, &key.to_string(), &what, now);
         }
         // The port of a dying process closes just before its stream, so a port that was reached stays known
         // until there is proof.

@@ -52,7 +52,7 @@ pub fn storage_states(leader: &Leader, mailbox: &HeartbeatMailbox) -> StorageSta
     for entry in leader.nodes().iter().filter(|entry| entry.holder.current().is_some()) {
         let (node, info) = (*entry.key(), &*entry.storage_info);
         let is_current = mailbox.pushers().process(&node).is_some_and(|it| entry.holder.may_be_granted(it));
-        let access = match leader.contact(&entry, now) {
+        let access = match leader.nodes().contact(&entry, now) {
             Contact::Heard if is_current && entry.lists_stored_regions => {
                 StorageAccess::Lists { node, fences: entry.fences }
             }

@@ -28,10 +28,10 @@ pub async fn run(
     states: &StorageStates,
     record: &mut Versioned<RecoveryRecord>,
 ) -> Result<(), String> {
-    let reported = std::mem::take(&mut leader.recovery().ahead);
+    let reported = std::mem::take(&mut leader.recovery().status().ahead);
     let mut ahead: BTreeMap<Arc<str>, ReportsByKeyspace> = BTreeMap::new();
     for (region, epoch) in reported {
-        let Some((node, route)) = leader.find_route(region) else { continue };
+        let Some((node, route)) = leader.nodes().find_route(region) else { continue };
         let (Some(entry), Some(range)) = (leader.nodes().get(&node), route.range()) else { continue };
         if route.epoch < epoch && !route.awaits_recovery() {
             let keyspaces = ahead.entry(Arc::clone(storage_of(&entry, &route))).or_default();
@@ -54,7 +54,7 @@ pub async fn run(
     }
     for (node, regions) in raises {
         if let Some(mut entry) = leader.nodes().get_mut(&node) {
-            leader.request_epoch_raise(&node, &mut entry, regions);
+            leader.recovery().request_epoch_raise(&node, &mut entry, regions);
         }
     }
     if reshaped.is_empty() {

@@ -50,7 +50,7 @@ pub fn is_confirmed(rebuild: &Rebuild) -> bool {
 
 /// Returns the recovery record for a store that has none.
 pub(super) async fn first_record(leader: &Leader) -> Versioned<RecoveryRecord> {
-    let last = leader.last_region_id().await;
+    let last = leader.routes().last_region_id().await;
     let value = RecoveryRecord { saved_region_id: last, floor_region_id: last, ..RecoveryRecord::default() };
     Versioned { value, revision: 0 }
 }
@@ -67,8 +67,8 @@ pub async fn recover(
     let unreadable = |error| ControlError::Refused(format!("cannot read the store: {error}"));
     let listened = leader.nodes().silence_clock().elapsed(leader.clock().now());
     tokio::time::sleep(CONNECT_TIME.saturating_sub(listened)).await;
-    let stored = leader.read_recovery().await.map_err(unreadable)?;
-    let complete_region_id = if stored.is_none() { leader.last_region_id().await } else { 0 };
+    let stored = leader.recovery().read_recovery().await.map_err(unreadable)?;
+    let complete_region_id = if stored.is_none() { leader.routes().last_region_id().await } else { 0 };
     let states = storage_states(leader, mailbox);
     let known = Metadata { complete_region_id, ..read_metadata(leader, &states) };
     let able = states.iter().filter(|(_, state)| state.has_catalog && state.lister().is_some());
@@ -106,7 +106,7 @@ pub async fn recover(
         record_drops(leader, mailbox, &states, &plan).await;
         let why = format!("an operator has started a recovery{}", event::reason_suffix(&request.reason));
         for attempt in 1..=STORE_ATTEMPTS {
-            let mut record = match leader.read_recovery().await.map_err(unreadable)? {
+            let mut record = match leader.recovery().read_recovery().await.map_err(unreadable)? {
                 Some(record) => record,
                 None => first_record(leader).await,
             };
@@ -119,7 +119,7 @@ pub async fn recover(
             }
         }
     }
-    plan.response.pending = leader.recovery().pending.clone().unwrap_or_default();
+    plan.response.pending = leader.recovery().status().pending.clone().unwrap_or_default();
     Ok(plan.response)
 }
 
@@ -132,11 +132,11 @@ pub fn sidecar_warning(keyspace: &str) -> String {
 }
 
 fn read_metadata(leader: &Leader, states: &StorageStates) -> Metadata {
-    let behind: BTreeSet<RegionId> = leader.recovery().behind.keys().copied().collect();
+    let behind: BTreeSet<RegionId> = leader.recovery().status().behind.keys().copied().collect();
     let mut known = Metadata { reachable: states.keys().cloned().collect(), ..Metadata::default() };
-    known
-        .keyspaces
-        .extend(leader.ready_keyspaces().iter().map(|(id, keyspace)| (*id, keyspace.name.clone())));
+    known.keyspaces.extend(
+        leader.keyspaces().ready_keyspaces().iter().map(|(id, keyspace)| (*id, keyspace.name.clone())),
+    );
     for entry in leader.nodes().iter() {
         known.routes.extend(entry.regions.iter().map(|(id, route)| {
             let known = KnownRoute {
@@ -214,8 +214,11 @@ pub(super) async fn store(
             BTreeSet::from_iter(earlier.storages.into_iter().chain(new.storages)).into_iter().collect();
     }
     value.rebuild = Some(new);
-    leader.write_recovery(record, value, vec![event::new_event(EventKind::RecoveryStarted, why)]).await?;
-    let mut status = leader.recovery();
+    leader
+        .recovery()
+        .write_recovery(record, value, vec![event::new_event(EventKind::RecoveryStarted, why)])
+        .await?;
+    let mut status = leader.recovery().status();
     status.pending.get_or_insert_with(|| "the plan is stored".to_owned());
     status.is_round_wanted = true;
     drop(status);
@@ -232,7 +235,7 @@ pub(super) async fn prepare(
     leased_until: &mut BootTime,
 ) -> Result<bool, String> {
     let Some(rebuild) = record.value.rebuild.clone() else { return Ok(true) };
-    leader.recovery().pending = Some("comparing the routes with the storage".to_owned());
+    leader.recovery().status().pending = Some("comparing the routes with the storage".to_owned());
     if must_wait(leader, *leased_until) {
         return Ok(false);
     }
@@ -243,7 +246,7 @@ pub(super) async fn prepare(
         list(leader, mailbox, states, rebuild.storages.iter().map(String::as_str).collect()).await?;
     let marked = mark(leader, states, &contents, &rebuild).await;
     if !(rebuild.adoptions.is_empty() && rebuild.ahead_keyspace_ids.is_empty()) {
-        *leased_until = leader.clock().now() + leader.timing().grant_wait();
+        *leased_until = leader.clock().now() + leader.leadership().timing().grant_wait();
     }
     marked.map_err(|error| error.to_string())?;
     let mut value = RecoveryRecord {
@@ -257,21 +260,20 @@ pub(super) async fn prepare(
             && rebuild.storages.iter().any(|id| warning.starts_with(&format!("storage {id} ")))
     };
     value.warnings.retain(|warning| !is_outdated(warning));
-    leader.write_recovery(record, value, Vec::new()).await.map_err(|error| error.to_string())?;
+    leader.recovery().write_recovery(record, value, Vec::new()).await.map_err(|error| error.to_string())?;
     Ok(!must_wait(leader, *leased_until))
 }
 
 /// Returns whether a datanode may still have a lease for keys that the plan gives to another region.
 fn must_wait(leader: &Leader, leased_until: BootTime) -> bool {
     let (now, leadership) = (leader.clock().now(), leader.leadership());
-    let leased =
-        match leadership.fencing().is_relied_on() && leadership.fencing().exempt_storages().is_empty() {
-            true => Duration::ZERO,
-            false => leadership.old_leases_expired_at().max(leased_until).since(now),
-        };
+    let leased = match leader.fencing().is_relied_on() && leader.fencing().exempt_storages().is_empty() {
+        true => Duration::ZERO,
+        false => leadership.old_leases_expired_at().max(leased_until).since(now),
+    };
     let left = leased.max(CONNECT_TIME.saturating_sub(leader.nodes().silence_clock().elapsed(now)));
     if !left.is_zero() {
-        leader.recovery().pending =
+        leader.recovery().status().pending =
             Some(format!("waiting {} for earlier leases to expire", format_duration(left)));
     }
     !left.is_zero()
@@ -287,12 +289,14 @@ async fn mark(
     let listed = || contents.iter().flat_map(|content| content.listing.values());
     let epoch = Epoch(epoch_floor(listed().map(|stored| stored.storage_epoch).max().unwrap_or(0)));
     if let Some(last) = listed().map(|stored| stored.region_id).max() {
-        leader.reserve_region_ids(region_id_floor(last), 0).await?;
+        leader.routes().reserve_region_ids(region_id_floor(last), 0).await?;
     }
     reroute::adopt(leader, &rebuild.adoptions, epoch).await?;
     reroute::mark_keyspaces(leader, &rebuild.ahead_keyspace_ids).await?;
     let stored = plan::stored_keyspaces(contents);
-    for (id, name) in rebuild.keyspaces.iter().filter(|(id, _)| !leader.ready_keyspaces().contains_key(id)) {
+    for (id, name) in
+        rebuild.keyspaces.iter().filter(|(id, _)| !leader.keyspaces().ready_keyspaces().contains_key(id))
+    {
         if let Some(keyspace) = stored.get(id) {
             create_keyspace(leader, states, (*id, name), keyspace, epoch).await?;
         }
@@ -313,11 +317,11 @@ async fn mark(
             };
             let edits: Vec<RouteEdit> = nodes.into_iter().zip(batch).map(edit).collect();
             let created = |edit: &RouteEdit| event::region_created(&edit.node, edit.region, epoch, REASON);
-            leader.edit_routes(&edits, edits.iter().map(created).collect()).await?;
+            leader.routes().edit_routes(&edits, edits.iter().map(created).collect()).await?;
         }
     }
     // The id of a keyspace begins with the term that created it, and no later keyspace may get the same id.
-    stored.keys().next_back().iter().for_each(|id| leader.observe_term(Term(**id >> u32::BITS)));
+    stored.keys().next_back().iter().for_each(|id| leader.writer().observe_term(Term(**id >> u32::BITS)));
     Ok(())
 }
 
@@ -331,7 +335,7 @@ async fn create_keyspace(
     let routes = stored.first_routes();
     let whole = KeyRange { keyspace_id, hashed: stored.hashed, ..KeyRange::default() };
     let new_regions = routes.iter().filter(|route| route.region.is_none()).count();
-    let mut last_id = leader.reserve_region_ids(0, new_regions as u64).await?;
+    let mut last_id = leader.routes().reserve_region_ids(0, new_regions as u64).await?;
     let mut nodes: BTreeMap<&str, Vec<NodeKey>> = BTreeMap::new();
     let (mut edits, mut events) = (Vec::new(), Vec::new());
     for first in &routes {
@@ -364,7 +368,7 @@ async fn create_keyspace(
     events.extend(
         edits.first().map(|edit| event::keyspace_created(edit.node.cluster, name, edits.len(), REASON)),
     );
-    leader.recover_keyspace(name, &whole, &edits, events).await
+    leader.keyspaces().recover_keyspace(name, &whole, &edits, events).await
 }
 
 /// Places regions of a keyspace, or of none, on the datanodes of their storage. A region that fits nowhere goes to the
@@ -393,7 +397,7 @@ pub(super) async fn finish(leader: &Leader, record: &mut Versioned<RecoveryRecor
     let is_own =
         |storage: &str| rebuild.storages.is_empty() || rebuild.storages.iter().any(|id| id == storage);
     for (storage, routes) in marked.iter().filter(|(storage, _)| is_own(storage)) {
-        let mut status = leader.recovery();
+        let mut status = leader.recovery().status();
         if routes.iter().any(|route| !status.held.contains_key(&route.id)) {
             status.pending = Some(format!("waiting for a datanode of storage {storage}"));
             return Ok(());
@@ -406,7 +410,7 @@ pub(super) async fn finish(leader: &Leader, record: &mut Versioned<RecoveryRecor
     );
     let value = RecoveryRecord { rebuild: None, ..record.value.clone() };
     let finished = vec![event::new_event(EventKind::RecoveryFinished, &why)];
-    leader.write_recovery(record, value, finished).await.map_err(|error| error.to_string())?;
-    leader.recovery().pending = None;
+    leader.recovery().write_recovery(record, value, finished).await.map_err(|error| error.to_string())?;
+    leader.recovery().status().pending = None;
     Ok(())
 }

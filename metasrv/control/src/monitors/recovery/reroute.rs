@@ -42,8 +42,8 @@ async fn change_routes(
         let event = |edit: &RouteEdit| {
             Some(event::region_recovered(&edit.node, edit.region, edit.route.as_ref()?.epoch, why))
         };
-        leader.edit_routes(batch, batch.iter().filter_map(event).collect()).await?;
-        let mut status = leader.recovery();
+        leader.routes().edit_routes(batch, batch.iter().filter_map(event).collect()).await?;
+        let mut status = leader.recovery().status();
         batch.iter().for_each(|edit| drop(status.behind.remove(&edit.region)));
     }
     Ok(())

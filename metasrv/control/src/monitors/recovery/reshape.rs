@@ -100,7 +100,7 @@ pub async fn reshape(
 ) -> Result<ReshapedRoutes, RelocateError> {
     // If the store was lost twice, the storage has ids and epochs above the floors of the restore.
     let last_listed = listing.keys().next_back().map_or(0, |last| last.0);
-    leader.reserve_region_ids(last_listed, 0).await?;
+    leader.routes().reserve_region_ids(last_listed, 0).await?;
     let epochs = listing.values().map(|stored| Epoch(stored.storage_epoch));
     let epoch = epochs.chain(routes.iter().map(|route| route.region.epoch)).max().unwrap_or_default();
     let mut reshaped = ReshapedRoutes { ready: Vec::new(), held: BTreeMap::new(), epoch };
@@ -147,7 +147,7 @@ async fn reshape_keyspace(
         let region =
             match owner.region().or_else(|| division.get(&span.start).filter(takes_them).map(|it| it.id)) {
                 Some(region) => region,
-                None => RegionId(leader.reserve_region_ids(0, 1).await?.saturating_add(1)),
+                None => RegionId(leader.routes().reserve_region_ids(0, 1).await?.saturating_add(1)),
             };
         to.insert(span.start.clone(), region);
     }
@@ -250,7 +250,7 @@ async fn commit_steps(
         let why = format!("{}: {why}", describe(route));
         events.push(event::region_recovered(&route.node, route.id, epoch, &why));
     }
-    leader.edit_routes(&edits, events).await?;
+    leader.routes().edit_routes(&edits, events).await?;
     for start in &changed {
         let Some(route) = division.get_mut(start) else { continue };
         let stored = leader.nodes().get(&route.node).and_then(|entry| entry.regions.get(&route.id).cloned());
@@ -278,7 +278,10 @@ async fn hold_region(
     if known.is_none_or(|known| known.region_id != part.region_id || known.range != part.range) {
         route.change(|common| SharedAttributes { takes_over: Some(Arc::new(part)), ..common });
         let held_event = event::region_held(&route.node, route.id, epoch, &why);
-        leader.edit_routes(&[route.edit(Some(route.region.with_epoch(epoch, 0)))], vec![held_event]).await?;
+        leader
+            .routes()
+            .edit_routes(&[route.edit(Some(route.region.with_epoch(epoch, 0)))], vec![held_event])
+            .await?;
     }
     Ok((route.id, why))
 }
@@ -305,12 +308,12 @@ pub async fn release(
             events.push(event::region_recovered(&route.node, route.id, epoch, "released after the restore"));
             by_node.entry(route.node).or_default().push(Reported { region: route.id, epoch });
         }
-        leader.edit_routes(&edits, events).await?;
+        leader.routes().edit_routes(&edits, events).await?;
         for edit in &edits {
-            leader.recovery().held.remove(&edit.region);
+            leader.recovery().status().held.remove(&edit.region);
         }
         for (node, regions) in by_node {
-            leader.send_open_instruction(mailbox, &node, &regions);
+            leader.opener().send_open_instruction(mailbox, &node, &regions);
         }
     }
     Ok(())

@@ -49,7 +49,7 @@ impl Action for MigrationSpec {
         let (from, epoch) = leader
             .nodes()
             .route_of(region)
-            .ok_or_else(|| ControlError::NotFound(leader.region_not_found(region)))?;
+            .ok_or_else(|| ControlError::NotFound(leader.nodes().region_not_found(region)))?;
         if cx.claims.has(Kind::Failover, region) || cx.impairment.is_evacuating(&from, region) {
             return Err(ControlError::Refused(format!(
                 "region {region} is failing over. Retry in a few seconds"
@@ -60,7 +60,7 @@ impl Action for MigrationSpec {
                 "region {region} cannot be migrated, because {from:#} does not serve it: {why}"
             )));
         }
-        if leader.find_route(region).is_some_and(|(_, route)| route.awaits_recovery()) {
+        if leader.nodes().find_route(region).is_some_and(|(_, route)| route.awaits_recovery()) {
             return Err(ControlError::Refused(format!(
                 "region {region} was restored and is not open yet. Run `metactl why region {region}` for \
                  the cause"
@@ -80,7 +80,7 @@ impl Action for MigrationSpec {
         let process = instructable_process(cx, &from, now)?;
         let to = resolve_target(cx, &from, region, self.to, now)?;
         instructable_process(cx, &NodeKey { id: to, ..from }, now)?;
-        if leader.is_copy_quarantined(&NodeKey { id: to, ..from }, region) {
+        if leader.quarantine().is_copy_quarantined(&NodeKey { id: to, ..from }, region) {
             return Err(ControlError::Refused(format!(
                 "datanode {to} keeps dying while it loads region {region}. To try again, run `metactl region retry {region}`"
             )));
@@ -139,7 +139,8 @@ fn resolve_target(
     }
     let candidate = candidates.iter().find(|candidate| candidate.node == to);
     let target = NodeKey { id: to, ..*from };
-    let candidate = candidate.ok_or_else(|| ControlError::NotFound(cx.leader.datanode_not_found(&target)))?;
+    let candidate =
+        candidate.ok_or_else(|| ControlError::NotFound(cx.leader.nodes().datanode_not_found(&target)))?;
     let snapshot = RegionSnapshot::lookup(&cx.leader, from, region);
     let needs = snapshot.needs();
     // An operator who names the target vouches for a datanode that reports no storage, as older versions do.

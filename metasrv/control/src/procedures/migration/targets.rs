@@ -39,7 +39,7 @@ impl<'a> TargetChooser<'a> {
         let from = self.from;
         let snapshot = RegionSnapshot::lookup(&self.cx.leader, &from, region);
         let needs = snapshot.needs();
-        self.cx.leader.add_successors(&mut self.successors, from.cluster, [region]);
+        self.cx.leader.followers().add_successors(&mut self.successors, from.cluster, [region]);
         let (placer, successors) = (&mut self.placer, &self.successors);
         let chosen = match region_group(self.cx, &from, region) {
             None => successors

@@ -80,11 +80,12 @@ async fn the_first_grant_of_a_term_renews_nothing_that_is_about_to_be_taken_away
         world.change_leader().await;
         let held = |region| Reported { region, epoch: Epoch(INITIAL_EPOCH) };
         let other = RegionId(102);
-        let first = world.leader().grant(&node(1), process(1), vec![held(REGION), held(other)]).unwrap();
+        let first =
+            world.leader().leases().grant(&node(1), process(1), vec![held(REGION), held(other)]).unwrap();
         assert_eq!((first.renewed, first.to_open), (vec![held(other)], vec![]), "{state}");
-        let first = world.leader().grant(&node(1), process(1), vec![held(other)]).unwrap();
+        let first = world.leader().leases().grant(&node(1), process(1), vec![held(other)]).unwrap();
         assert_eq!(first.to_open, [], "{state}: told to open what it shall lose");
-        let first = world.leader().grant(&node(2), process(2), vec![held(REGION)]).unwrap();
+        let first = world.leader().leases().grant(&node(2), process(2), vec![held(REGION)]).unwrap();
         assert_eq!((first.renewed, first.closeable), (vec![], vec![]), "{state}: the candidate's copy");
         world.ignore_nothing();
         world.wait_until_idle().await;

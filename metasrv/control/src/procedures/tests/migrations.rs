@@ -65,7 +65,7 @@ async fn nothing_waits_for_a_tick_while_a_region_has_no_writer() {
     let granted = world.leader().nodes().get(&node(2)).unwrap().regions.granted_at(&REGION);
     assert!(granted.is_some());
     let lease_until = world.datanode(2, |node| node.regions[&REGION].writable_until);
-    assert!(lease_until >= stopped + world.leader().timing().region_lease);
+    assert!(lease_until >= stopped + world.leader().leadership().timing().region_lease);
     world.check(2).await;
 }
 
@@ -102,9 +102,9 @@ async fn a_region_is_renewed_until_its_source_is_to_stop() {
     world.migrate().await;
     world.wait_for_state("flushing").await;
     let held = Reported { region: REGION, epoch: Epoch(INITIAL_EPOCH) };
-    let granted = world.leader().grant(&node(1), process(1), vec![held]).unwrap();
+    let granted = world.leader().leases().grant(&node(1), process(1), vec![held]).unwrap();
     assert_eq!(granted.renewed, [held]);
-    let granted = world.leader().grant(&node(2), process(2), vec![held]).unwrap();
+    let granted = world.leader().leases().grant(&node(2), process(2), vec![held]).unwrap();
     assert_eq!((granted.renewed, granted.closeable), (vec![], vec![]), "the candidate's copy is in use");
     world.ignore_nothing();
     world.wait_until_idle().await;
@@ -134,7 +134,15 @@ async fn a_source_that_dies_in_the_gap_keeps_nobody_from_leading() {
     world.datanode(1, |node| node.is_silent = true);
     // The source's process has ended, so it has no open regions.
     world.datanode(1, |node| node.regions.clear());
-    assert!(world.leader().confirm_exit(&node(1), process(1).nonce, "a test").await.unwrap().is_some());
+    assert!(
+        world
+            .leader()
+            .registrar()
+            .confirm_exit(&node(1), process(1).nonce, "a test")
+            .await
+            .unwrap()
+            .is_some()
+    );
     world.wait_until_idle().await;
     assert_eq!(world.route(REGION).await, (2, INITIAL_EPOCH + 1));
     assert_eq!(world.received_at(1, "close"), None, "a process that has ended is told nothing");

@@ -94,16 +94,17 @@ impl SharedState {
         let (key, now) = (node(id), self.clock.now());
         // A process that waits for its predecessor's leases to expire still sends heartbeats, but gets no
         // grant.
-        let identity = leader.identify(&key, process, "h:1", Handshake::default(), millis(1_000)).await;
+        let identity =
+            leader.registrar().identify(&key, process, "h:1", Handshake::default(), millis(1_000)).await;
         if matches!(identity, ProcessStatus::Stale(_)) {
             return;
         }
-        leader.on_heartbeat(&key, Some(process), "h:1", None, now, 1);
-        leader.record_watched_reports(&key, process, &stats, now);
+        leader.reports().on_heartbeat(&key, Some(process), "h:1", None, now, 1);
+        leader.leases().record_watched_reports(&key, process, &stats, now);
         let held =
             |stat: &RegionStat| Reported { region: RegionId(stat.region_id), epoch: Epoch(stat.epoch) };
         let before = self.without_writer().await;
-        let granted = leader.grant(&key, process, stats.iter().map(held).collect());
+        let granted = leader.leases().grant(&key, process, stats.iter().map(held).collect());
         let after = self.without_writer().await;
         let Some(granted) = granted else { return };
         let stay: Vec<RegionId> = before.into_iter().filter(|region| after.contains(region)).collect();

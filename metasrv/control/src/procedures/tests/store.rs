@@ -102,7 +102,7 @@ async fn flushing() -> (World, Arc<UnreliableStore>) {
 
 fn is_renewed(world: &World) -> bool {
     let held = Reported { region: REGION, epoch: Epoch(INITIAL_EPOCH) };
-    let granted = world.leader().grant(&node(1), process(1), vec![held]).unwrap();
+    let granted = world.leader().leases().grant(&node(1), process(1), vec![held]).unwrap();
     granted.renewed == [held]
 }
 

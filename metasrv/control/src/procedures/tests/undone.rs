@@ -80,7 +80,15 @@ async fn a_target_that_is_lost_in_the_gap_gives_the_region_back_under_a_raised_e
     world.migrate().await;
     world.wait_for_state("catching_up").await;
     world.datanode(2, |node| node.is_silent = true);
-    assert!(world.leader().confirm_exit(&node(2), process(2).nonce, "a test").await.unwrap().is_some());
+    assert!(
+        world
+            .leader()
+            .registrar()
+            .confirm_exit(&node(2), process(2).nonce, "a test")
+            .await
+            .unwrap()
+            .is_some()
+    );
     assert_undone(&mut world, INITIAL_EPOCH + 1, "the target was lost").await;
     world.check(1).await;
 }
@@ -122,8 +130,11 @@ async fn a_target_that_is_being_succeeded_is_not_told_to_lead() {
     }
     tokio::time::sleep(millis(10)).await;
     let successor = Incarnation { epoch: process(2).epoch + 1, nonce: 99 };
-    let standing =
-        world.leader().identify(&node(2), successor, "h:1", Handshake::default(), millis(1_000)).await;
+    let standing = world
+        .leader()
+        .registrar()
+        .identify(&node(2), successor, "h:1", Handshake::default(), millis(1_000))
+        .await;
     assert_eq!(standing, ProcessStatus::Current);
     world.wait_until_idle().await;
     assert_eq!(world.route(REGION).await, (2, INITIAL_EPOCH + 1));

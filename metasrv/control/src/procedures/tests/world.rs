@@ -223,7 +223,7 @@ impl World {
         let (sender, responses) = flume::bounded(64);
         self._replaced.push(self.pushers.register(node(id), process(id), sender).1);
         self.node_tasks.spawn(run_datanode(Arc::clone(&self.shared), id, responses));
-        self.leader().on_connect(&node(id));
+        self.leader().reports().on_connect(&node(id));
     }
 
     /// Waits until no procedure is stored any more.

@@ -137,7 +137,7 @@ fn expected_regions(candidate: &Candidate) -> usize {
 /// Returns the reason why a datanode neither gives nor receives regions automatically, if there is one.
 fn standstill(view: &ClusterView, node: &Node, now: BootTime) -> Option<Absence> {
     let ready_at = node.balance_history.uptime.ready_at(view.timing.delay);
-    if node.is_leaving || view.leader.contact(node, now) != Contact::Heard {
+    if node.is_leaving || view.leader.nodes().contact(node, now) != Contact::Heard {
         Some(Absence::Disconnected)
     } else if node.holder.current().is_none_or(|process| process.nonce == 0) {
         Some(Absence::NoInstructions)

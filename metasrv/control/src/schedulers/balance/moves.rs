@@ -69,13 +69,13 @@ impl MoveTracker {
             match &outcome.result {
                 ProposalResult::Skipped => {}
                 ProposalResult::Succeeded => {
-                    leader.count_balance_move(rule, "done");
+                    leader.metrics().count_balance_move(rule, "done");
                     self.failed.remove(&region);
                     self.undone.remove(&to);
                 }
                 ProposalResult::Refused(why) | ProposalResult::Failed(_, why) => {
-                    tracing::debug!(term = %leader.term(), %region, %to, rule, why, "an automatic move failed");
-                    leader.count_balance_move(rule, "failed");
+                    tracing::debug!(term = %leader.leadership().term(), %region, %to, rule, why, "an automatic move failed");
+                    leader.metrics().count_balance_move(rule, "failed");
                     self.back_off(region, now);
                     if matches!(outcome.result, ProposalResult::Failed(..)) {
                         self.count_undone(leader, to, now);
@@ -119,7 +119,7 @@ impl MoveTracker {
         }
         self.undone.remove(&node);
         if let Some(mut entry) = leader.nodes().get_mut(&node) {
-            tracing::warn!(term = %leader.term(), %node, "three moves in a row to a datanode were undone; restarting its balance delay");
+            tracing::warn!(term = %leader.leadership().term(), %node, "three moves in a row to a datanode were undone; restarting its balance delay");
             entry.balance_history.uptime.record_loss(now);
             entry.balance_history.uptime.record_start(now);
         }

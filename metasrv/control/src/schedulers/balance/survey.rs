@@ -64,7 +64,7 @@ impl<'a> Survey<'a> {
             while let Some(node) = view.leader.nodes().get(&NodeKey::datanode(id, candidate.node)) {
                 survey.other_load[index] = node.loads.others();
                 if after.is_none() && node.takes_followers == Some(true) {
-                    let mut listed = view.leader.placements().regions_on(node.key());
+                    let mut listed = view.leader.followers().placements().regions_on(node.key());
                     listed.retain(|region| !node.regions.contains_key(region));
                     survey.followed[index] = Some(listed);
                 }
@@ -150,14 +150,16 @@ impl<'a> Survey<'a> {
 
     fn add(&mut self, node: &Node, index: usize, id: RegionId, route: &Region, must_stay: bool) {
         if node.is_quarantined(id)
-            || (node.taken_over.contains_key(&id) && self.view.leader.quarantined_failures(id).is_some())
+            || (node.taken_over.contains_key(&id)
+                && self.view.leader.quarantine().quarantined_failures(id).is_some())
         {
             self.has_quarantined_regions = true;
             return;
         }
         let keyspace_id = route.range().map(|range| range.keyspace_id());
         let keyspace = keyspace_id.and_then(|id| self.view.keyspaces.get(&id));
-        let has_followers = node.takes_followers == Some(true) && self.view.leader.placements().contains(id);
+        let has_followers =
+            node.takes_followers == Some(true) && self.view.leader.followers().placements().contains(id);
         let mut region =
             balance::Region::new(id, index, self.class_of(route.group(), keyspace_id, has_followers));
         if let Some(keyspace) = keyspace {

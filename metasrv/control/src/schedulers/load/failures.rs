@@ -70,7 +70,7 @@ impl FailedSteps {
         time: BootTime,
         now: BootTime,
     ) {
-        let keyspaces = leader.ready_keyspaces();
+        let keyspaces = leader.keyspaces().ready_keyspaces();
         if now < self.report_at && Arc::ptr_eq(&keyspaces, &self.keyspaces) {
             return;
         }
@@ -100,7 +100,7 @@ impl FailedSteps {
             let Some((first, others)) = all.split_first() else { continue };
             let more =
                 if others.is_empty() { String::new() } else { format!(" (and {} more)", others.len()) };
-            leader.raise_condition(Kind::ShardingFails, subject, &format!("{first}{more}"), now);
+            leader.metrics().found.raise(Kind::ShardingFails, subject, &format!("{first}{more}"), now);
         }
         self.raised = found.into_keys().collect();
         self.keyspaces = keyspaces;

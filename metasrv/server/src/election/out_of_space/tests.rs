@@ -99,7 +99,7 @@ async fn without_space_a_reserved_term_is_led_and_made_known_when_there_is_space
     let store = Arc::new(QuotaStore::default());
     let [a, b, c] = enqueue_three(&store).await;
     let (first, _tasks) = a.lead().await.unwrap();
-    assert_eq!((first.term(), takeover_wait(&first)), (Term(1), Duration::ZERO));
+    assert_eq!((first.leadership().term(), takeover_wait(&first)), (Term(1), Duration::ZERO));
     assert_eq!(
         (b.reserve().await, c.reserve().await),
         (ReserveOutcome::Reserved(Term(2)), ReserveOutcome::Reserved(Term(3)))
@@ -112,10 +112,10 @@ async fn without_space_a_reserved_term_is_led_and_made_known_when_there_is_space
     first.end();
     a.leave(&store).await;
     let (second, mut tasks) = b.lead().await.unwrap();
-    assert_eq!(second.term(), Term(2));
+    assert_eq!(second.leadership().term(), Term(2));
     assert_eq!(
         takeover_wait(&second),
-        second.timing().takeover_wait(),
+        second.leadership().timing().takeover_wait(),
         "nothing is known of how the first ended"
     );
     assert_eq!(b.candidate.metrics.store_out_of_space.get(), 1);
@@ -127,7 +127,10 @@ async fn without_space_a_reserved_term_is_led_and_made_known_when_there_is_space
     tasks.shutdown().await;
     b.leave(&store).await;
     let (third, _tasks) = c.lead().await.unwrap();
-    assert_eq!((third.term(), takeover_wait(&third)), (Term(3), third.timing().takeover_wait()));
+    assert_eq!(
+        (third.leadership().term(), takeover_wait(&third)),
+        (Term(3), third.leadership().timing().takeover_wait())
+    );
     store.make_room();
     tokio::time::sleep(Duration::from_secs(60)).await;
     let published: CandidateRecord = stored(&store, &c.candidacy.key).await;
@@ -150,13 +153,13 @@ async fn without_space_nobody_leads_who_has_nothing_reserved_or_whose_term_was_p
     );
     store.fill();
     let (second, _tasks) = b.lead().await.unwrap();
-    assert_eq!(second.term(), Term(3));
+    assert_eq!(second.leadership().term(), Term(3));
     let Err(refused) = c.lead().await else { panic!("a term below the last was led") };
     assert!(matches!(refused, TakeoverError::NothingReserved), "{refused}");
     assert!(refused.to_string().contains("metactl etcd reclaim-space"), "the remedy is named: {refused}");
     store.make_room();
     let (third, _tasks) = c.lead().await.unwrap();
-    assert_eq!(third.term(), Term(4));
+    assert_eq!(third.leadership().term(), Term(4));
 }
 
 #[tokio::test(start_paused = true)]
@@ -177,9 +180,9 @@ async fn candidates_reserve_in_the_order_of_the_queue() {
         (ReserveOutcome::NotNeeded, ReserveOutcome::NotNeeded)
     );
     store.fill();
-    assert_eq!(b.lead().await.unwrap().0.term(), Term(3));
+    assert_eq!(b.lead().await.unwrap().0.leadership().term(), Term(3));
     let named: CandidateRecord = stored(&store, &c.candidacy.key).await;
-    assert_eq!((c.lead().await.unwrap().0.term(), named.reserved_term), (Term(4), 4));
+    assert_eq!((c.lead().await.unwrap().0.leadership().term(), named.reserved_term), (Term(4), 4));
 }
 
 #[tokio::test(start_paused = true)]
@@ -195,7 +198,7 @@ async fn with_space_the_next_term_is_led_whatever_was_reserved() {
     a.leave(&store).await;
     // Candidate c takes over before b, although b reserved the next term.
     let (second, _tasks) = c.lead().await.unwrap();
-    assert_eq!(second.term(), Term(2));
+    assert_eq!(second.leadership().term(), Term(2));
     let record: TermRecord = stored(&store, &keys().term_record(Term(2))).await;
     assert_eq!((record.name.as_str(), record.reserved), ("c", false));
     assert_eq!(b.reserve().await, ReserveOutcome::Reserved(Term(4)), "the term that was its own is led");
@@ -220,7 +223,7 @@ async fn a_reservation_that_is_faster_costs_a_takeover_an_attempt_and_not_the_wi
     first.end();
     a.leave(&store).await;
     store.interfere(3);
-    assert_eq!(b.lead().await.unwrap().0.term(), Term(2));
+    assert_eq!(b.lead().await.unwrap().0.leadership().term(), Term(2));
     store.interfere(1);
     let c = QueuedCandidate::enqueue(&store, "c").await;
     store.interfere(1);
@@ -242,7 +245,7 @@ async fn what_was_reserved_up_to_a_term_that_a_node_has_seen_is_void() {
         queued.reserve().await;
     }
     // The term counter is already at 4.
-    first.observe_term(Term(3));
+    first.writer().observe_term(Term(3));
     first.writer().superseded().await;
     let stored = terms(&store).await;
     assert_eq!((stored.last(), stored.spare_of(&d.candidacy.key)), (Term(3), Some(Term(4))));
@@ -255,7 +258,10 @@ async fn what_was_reserved_up_to_a_term_that_a_node_has_seen_is_void() {
     first.end();
     a.leave(&store).await;
     let (second, _tasks) = b.lead().await.unwrap();
-    assert_eq!((second.term(), takeover_wait(&second)), (Term(4), second.timing().takeover_wait()));
+    assert_eq!(
+        (second.leadership().term(), takeover_wait(&second)),
+        (Term(4), second.leadership().timing().takeover_wait())
+    );
 }
 
 #[tokio::test(start_paused = true)]

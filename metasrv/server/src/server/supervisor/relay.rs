@@ -52,7 +52,7 @@ impl LeaveRelay {
     /// Saves a stop notice. A notice that reports the end of all writes replaces an earlier one from the same
     /// process.
     pub(super) fn remember(&self, request: &LeaveRequest, shared: &ReplicaState) {
-        let term = shared.leading().map_or(0, |leader| leader.term().0);
+        let term = shared.leading().map_or(0, |leader| leader.leadership().term().0);
         let notice = Notice { request: *request, expires_at: shared.clock.now() + RETENTION, term };
         let mut notices = self.lock();
         let has_room = notices.len() < MAX_NOTICES;
@@ -89,7 +89,7 @@ impl LeaveRelay {
     }
 
     async fn deliver(&self, shared: &ReplicaState) -> Result<(), Status> {
-        let own_term = shared.leading().map(|leader| leader.term().0);
+        let own_term = shared.leading().map(|leader| leader.leadership().term().0);
         let due = self.due_notices(own_term, shared.clock.now());
         let mut remote = match shared.other_leader() {
             _ if due.is_empty() => return Ok(()),

@@ -39,7 +39,7 @@ async fn a_lease_that_an_older_leader_left_does_not_bring_the_node_back() {
 async fn the_next_leader_knows_which_keyspaces_a_node_serves() {
     let mut world = World::with_storages(&["s"], 0).await;
     let info = metasrv_proto::meta::NodeInfo { keyspaces: vec!["orders".to_owned()], ..Default::default() };
-    world.leader.on_heartbeat(&node(1), Some(process(1)), "h:9", Some(&info), world.clock.now(), 1);
+    world.leader.reports().on_heartbeat(&node(1), Some(process(1)), "h:9", Some(&info), world.clock.now(), 1);
     world.leader.writer().drain(Duration::from_secs(1)).await;
     world.change_leader().await;
     assert_eq!(*world.leader.nodes().get(&node(1)).unwrap().keyspaces, ["orders"]);

@@ -61,7 +61,7 @@ async fn one_heartbeat_of_the_original_is_enough() {
     world.start_on(2, "copy").await;
     tokio::time::sleep(Duration::from_millis(200)).await;
     world.send_heartbeats([1]).await;
-    world.leader.confirm_exit(&node(1), 1, "a test").await.unwrap();
+    world.leader.registrar().confirm_exit(&node(1), 1, "a test").await.unwrap();
     world.advance(20, [2]).await;
     assert_eq!(world.owner(1), 1);
 }

@@ -13,7 +13,8 @@ impl World {
     async fn report(&self, id: u64, writes_on: bool) -> bool {
         self.send_heartbeats([id]).await;
         self.leader.nodes().get_mut(&node(id)).unwrap().writes_past_lease = writes_on;
-        let allowed = self.leader.grant(&node(id), self.process(id), self.routed(id)).unwrap().until_refused;
+        let allowed =
+            self.leader.leases().grant(&node(id), self.process(id), self.routed(id)).unwrap().until_refused;
         tokio::time::sleep(Duration::from_millis(500)).await;
         allowed
     }
@@ -54,7 +55,7 @@ async fn datanodes_that_need_leases_are_named() {
     let world = World::with_storages(&["s"; 3], 1).await;
     let declared =
         Handshake { storage: "s", fences: true, writes_until_refused: Some(false), ..Default::default() };
-    world.leader.identify(&node(2), process(2), "h:2", declared, Duration::from_secs(1)).await;
+    world.leader.registrar().identify(&node(2), process(2), "h:2", declared, Duration::from_secs(1)).await;
     assert_eq!(world.lease_bound_nodes().await, ["datanode-2"]);
     world.advance(2, 1..=3).await;
     assert_eq!(world.conditions(Kind::LeaseBoundDatanodes), [""; 0], "fencing is off");

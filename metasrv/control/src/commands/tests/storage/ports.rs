@@ -30,7 +30,7 @@ async fn a_new_leader_behind_a_firewall_fails_nobody_over() {
         world.advance(12, 1..=4).await;
         assert_eq!(owners(&world), [1, 2, 3, 4]);
         assert_eq!(world.conditions(Kind::PortUnreachable).len(), refusing.len());
-        world.leader.on_disconnect(&node(1));
+        world.leader.reports().on_disconnect(&node(1));
         world.advance(1, 2..=4).await;
         assert_eq!(owners(&world), [1, 2, 3, 4], "a broken stream is no proof either");
         REFUSING_NODES.take();
@@ -53,7 +53,7 @@ async fn a_firewall_that_is_added_later_makes_the_port_unknown() {
     REFUSING_NODES.set(vec![1]);
     world.advance(14, 1..=4).await;
     assert!(world.conditions(Kind::PortUnreachable)[0].contains("h:1"));
-    world.leader.on_disconnect(&node(1));
+    world.leader.reports().on_disconnect(&node(1));
     world.advance(1, 2..=4).await;
     assert_eq!(world.owner(1), 1);
 }

@@ -13,7 +13,8 @@ async fn assert_fault(world: &World, fault: Option<Kind>) {
     for kind in [Kind::KeyspaceMissing, Kind::KeyspaceMisplaced] {
         assert_eq!(world.condition(kind).is_some(), fault == Some(kind), "{kind:?}");
     }
-    let obstacle = world.leader().readiness_obstacle(&key(2), world.machine(2, |it| it.datanode.process));
+    let obstacle =
+        world.leader().nodes().readiness_obstacle(&key(2), world.machine(2, |it| it.datanode.process));
     assert_eq!(obstacle.is_empty(), fault.is_none(), "{obstacle}");
 }
 
@@ -25,7 +26,7 @@ async fn an_application_is_ready_only_while_its_keyspace_is_on_its_storage() {
     world.start(2, Spec { info, storage: "own", needs_keyspace: true, ..Spec::default() });
     assert_fault(&world, Some(Kind::KeyspaceMisplaced)).await;
 
-    world.leader().drop_keyspace("orders", "").await.unwrap();
+    world.leader().keyspaces().drop_keyspace("orders", "").await.unwrap();
     assert_fault(&world, Some(Kind::KeyspaceMissing)).await;
     world.change_leader().await;
     assert_fault(&world, Some(Kind::KeyspaceMissing)).await;

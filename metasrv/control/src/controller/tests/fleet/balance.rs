@@ -145,7 +145,8 @@ async fn an_existing_installation_only_advises_until_it_is_switched_on() {
 async fn pinned_regions_stay_until_they_are_unpinned_drained_or_failed_over() {
     let mut world = World::new(Installation::New, vec![Spec::default(); 3]).await;
     let pinned = |world: &World| {
-        let is_pinned = |id: &u64| world.leader().find_route(RegionId(*id)).unwrap().1.attributes.pinned;
+        let is_pinned =
+            |id: &u64| world.leader().nodes().find_route(RegionId(*id)).unwrap().1.attributes.pinned;
         (1..=9).filter(is_pinned).collect::<Vec<_>>()
     };
     world.create(9, "", Some(1)).await.unwrap();
@@ -222,7 +223,7 @@ async fn regions_leave_a_zone_that_their_keyspace_no_longer_allows() {
     world.create_keyspace(12, AutoSharding::Off).await;
     let zones = Some(Zones { names: vec!["b".to_owned()] });
     let change = ConfigureKeyspaceRequest { name: "orders".to_owned(), zones, ..Default::default() };
-    world.leader().configure_keyspace(&change).await.unwrap();
+    world.leader().keyspaces().configure_keyspace(&change).await.unwrap();
     world.wait_until(WARM_UP + 5, |world| world.counts() == [0, 6, 6]).await;
     world.assert_at_rest().await;
 }

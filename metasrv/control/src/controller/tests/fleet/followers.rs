@@ -40,7 +40,7 @@ impl World {
     async fn set_followers(&self, followers: u32) {
         let (name, followers) = ("orders".to_owned(), Some(followers));
         let change = ConfigureKeyspaceRequest { name, followers, ..Default::default() };
-        self.leader().configure_keyspace(&change).await.unwrap();
+        self.leader().keyspaces().configure_keyspace(&change).await.unwrap();
     }
 
     fn gauge(&self, state: &str) -> usize {

@@ -243,7 +243,7 @@ async fn a_leader_that_has_never_reached_a_port_says_that_it_cannot_tell() {
     assert_eq!((world.status().await.0.as_str(), world.failovers().await), ("healthy", Vec::new()));
     assert!(world.condition(Kind::PortUnreachable).is_some_and(|it| it.contains("cannot tell")));
     let process = world.machine(1, |machine| machine.datanode.process);
-    assert_eq!(world.leader().readiness_obstacle(&key(1), process), "");
+    assert_eq!(world.leader().nodes().readiness_obstacle(&key(1), process), "");
 }
 
 #[tokio::test(start_paused = true)]
@@ -271,11 +271,13 @@ async fn a_new_process_is_ready_only_when_the_leader_reaches_its_port() {
     let process = world.machine(3, |machine| machine.datanode.process);
     for _ in 0..100 {
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-        assert_ne!(world.leader().readiness_obstacle(&key(3), process), "");
+        assert_ne!(world.leader().nodes().readiness_obstacle(&key(3), process), "");
     }
-    assert!(world.leader().readiness_obstacle(&key(3), process).contains("cannot connect to h:3"));
+    assert!(world.leader().nodes().readiness_obstacle(&key(3), process).contains("cannot connect to h:3"));
     world.machine(3, |machine| machine.spec.listens = true);
-    world.wait_until(10, |world| world.leader().readiness_obstacle(&key(3), process).is_empty()).await;
+    world
+        .wait_until(10, |world| world.leader().nodes().readiness_obstacle(&key(3), process).is_empty())
+        .await;
 }
 
 #[tokio::test(start_paused = true)]

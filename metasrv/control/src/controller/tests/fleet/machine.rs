@@ -153,7 +153,7 @@ impl Machines {
             ..Default::default()
         };
         let outcomes: Vec<RegionOutcome> = refused.map(outcome).collect();
-        self.leader().record_open_outcomes(&key(id), datanode.process, &outcomes);
+        self.leader().opener().record_open_outcomes(&key(id), datanode.process, &outcomes);
         outcomes
     }
 
@@ -213,7 +213,7 @@ impl Machines {
             takes_followers: spec.follower_load_time.is_some(),
             ..Default::default()
         };
-        leader.identify(&node, process, &addr, handshake, Duration::from_secs(1)).await;
+        leader.registrar().identify(&node, process, &addr, handshake, Duration::from_secs(1)).await;
         let (mut running, now) = (self.running.lock(), self.clock.now());
         let Some(machine) = running.get_mut(&id).filter(|it| !it.is_frozen && !self.is_doomed(it)) else {
             return;
@@ -224,18 +224,18 @@ impl Machines {
             machine.storage_state = (!machine.hangs(), now);
         }
         let mut stats = machine.datanode.stats();
-        leader.on_heartbeat(&node, Some(process), &addr, Some(&spec.info), now, 1);
-        leader.record_write_health(&node, process, Some(&machine.write_health(now)), now);
+        leader.reports().on_heartbeat(&node, Some(process), &addr, Some(&spec.info), now, 1);
+        leader.nodes().record_write_health(&node, process, Some(&machine.write_health(now)), now);
         let followers = FollowerSet { warming_up: !machine.is_ready, ..machine.datanode.follower_set(now) };
         // Like the SDK, send only the digest while nothing changes. A list in every heartbeat would start a follower
         // pass each time, and hide an input that the monitor lacks.
         let digest = FollowerSet { complete: false, followers: Vec::new(), ..followers.clone() };
-        let mut reply = leader.record_followers(&node, process, Some(&digest), false);
+        let mut reply = leader.followers().record_followers(&node, process, Some(&digest), false);
         if reply.needs_list {
-            reply = leader.record_followers(&node, process, Some(&followers), false);
+            reply = leader.followers().record_followers(&node, process, Some(&followers), false);
         }
         machine.is_ready |= reply.is_ready;
-        leader.record_watched_reports(&node, process, &stats, now);
+        leader.leases().record_watched_reports(&node, process, &stats, now);
         if is_scheduled {
             stats.iter_mut().for_each(|stat| stat.wcus = (self.load_of.lock())(RegionId(stat.region_id)));
             let large = stats.iter_mut().filter(|stat| Some(RegionId(stat.region_id)) == *self.large.lock());
@@ -244,20 +244,26 @@ impl Machines {
             let approximate_bytes = stats.iter().map(|stat| stat.approximate_bytes + 1_000).sum();
             let totals = NodeStat { timestamp_ms: 1, approximate_bytes, ..NodeStat::default() };
             leader.nodes().get_mut(&node).unwrap().throughput.record(&totals);
-            leader.record_loads(&node, process, stats.iter().map(|stat| stat.wcus).sum(), &stats, now);
+            leader.reports().record_loads(
+                &node,
+                process,
+                stats.iter().map(|stat| stat.wcus).sum(),
+                &stats,
+                now,
+            );
         }
         let held =
             stats.iter().map(|stat| Reported { region: RegionId(stat.region_id), epoch: Epoch(stat.epoch) });
-        let Some(granted) = leader.grant(&node, process, held.collect()) else { return };
+        let Some(granted) = leader.leases().grant(&node, process, held.collect()) else { return };
         let hangs = machine.hangs();
         let datanode = &mut machine.datanode;
         granted.renewed.iter().for_each(|it| datanode.apply_lease(it.region, it.epoch, now + granted.lease));
         datanode.regions.retain(|region, _| !granted.closeable.contains(region));
-        for target in leader.opening_targets(&node, &granted.to_open).iter().filter(|_| !hangs) {
+        for target in leader.opener().opening_targets(&node, &granted.to_open).iter().filter(|_| !hangs) {
             datanode.open(RegionId(target.region_id), Epoch(target.epoch));
         }
         self.refuse_damaged(id, datanode);
-        if !leader.leadership().fencing().is_relied_on() {
+        if !leader.fencing().is_relied_on() {
             for Reported { region, .. } in &granted.renewed {
                 let writers = running.values().filter(|it| it.datanode.writes(*region, now)).count();
                 assert!(writers <= 1, "{writers} datanodes hold a lease for region {region}");

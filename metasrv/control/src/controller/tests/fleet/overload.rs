@@ -31,8 +31,8 @@ async fn a_leader_that_is_behind_sheds_until_it_has_kept_up() {
         let leader = world.leader();
         (
             leader.nodes().heartbeat_interval().as_millis(),
-            leader.lane_interval().is_some(),
-            leader.stats_interval().as_secs(),
+            leader.pacing().lane_interval().is_some(),
+            leader.pacing().stats_interval().as_secs(),
         )
     };
     assert_eq!(pace(), (1_000, true, 0));
@@ -61,7 +61,7 @@ async fn only_a_proven_exit_fails_over_while_the_leader_is_behind() {
     freeze(&world, 1, true);
     let nonce = world.machine(2, |it| it.datanode.process.nonce);
     world.kill(2);
-    world.leader().confirm_exit(&key(2), nonce, "for a test").await.unwrap();
+    world.leader().registrar().confirm_exit(&key(2), nonce, "for a test").await.unwrap();
     lag_for(&world, 300, 60).await;
     assert_eq!(sources(&world.failovers().await), [2].into());
     assert_eq!(world.events("node_lost").await.len(), 1);

@@ -167,7 +167,7 @@ impl World {
         task.abort();
         self.machines.running.lock().remove(&id);
         self.pushers.unregister(&key(id), pusher);
-        self.leader().on_disconnect(&key(id));
+        self.leader().reports().on_disconnect(&key(id));
     }
 
     /// For `seconds`, kills each process that has the oversized region. Returns the number of kills.
@@ -239,14 +239,14 @@ impl World {
             settings,
             reason: String::new(),
         };
-        self.leader().create_keyspace(&self.pushers, new).await.unwrap();
+        self.leader().keyspaces().create_keyspace(&self.pushers, new).await.unwrap();
     }
 
     pub async fn create(&self, count: usize, group: &str, on: Option<u64>) -> Result<(), CreateError> {
         let (cluster, on) = (ClusterId(0), on.map(NodeId));
         let wanted =
             NewRegions { cluster, on, count, group, reason: "", ranges: &[], zones: &[], followers: 0 };
-        self.leader().create_regions(&self.pushers, &wanted).await.map(drop)
+        self.leader().routes().create_regions(&self.pushers, &wanted).await.map(drop)
     }
 
     pub fn regions_of(&self, id: u64) -> Vec<RegionId> {

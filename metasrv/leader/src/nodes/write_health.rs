@@ -1,0 +1,179 @@
+//! The evidence of whether a datanode that sends heartbeats can also serve: its storage checks, its requests and the
+//! probes of its port. [`metasrv_core::impairment`] has the rules.
+
+use std::time::Duration;
+
+use metasrv_core::id::{Incarnation, RegionId};
+use metasrv_core::impairment::{Calls, Run, Vitals};
+use metasrv_core::node_regions::NodeRegions;
+use metasrv_core::time::BootTime;
+use metasrv_proto::admin::{RequestFailures, StorageChecks, WriteHealth};
+use metasrv_store::schema::region::Region;
+
+use super::sparse::Empty;
+
+/// Maximum number of ids in a [`TroubledRegions`].
+const MAX_LISTED_IDS: usize = 64;
+
+/// Maximum stored length of an error, in characters.
+const MAX_ERROR_CHARS: usize = 512;
+
+/// Number of failed probes in a row after which a port is reported as unreachable.
+const PROBES_TO_REPORT: u32 = 3;
+
+/// The regions of one datanode that have a problem.
+#[derive(Default)]
+pub struct TroubledRegions {
+    /// When the oldest problem began. Meaningless without regions.
+    pub since: BootTime,
+    /// The listed regions, sorted. Some may have moved away since.
+    listed: Vec<RegionId>,
+    /// Number of further regions.
+    pub(super) unlisted: usize,
+}
+
+impl TroubledRegions {
+    const NONE: TroubledRegions = TroubledRegions { since: BootTime::ZERO, listed: Vec::new(), unlisted: 0 };
+
+    fn new(ids: &[u64], count: u64, since: BootTime) -> TroubledRegions {
+        let mut listed: Vec<RegionId> = ids.iter().take(MAX_LISTED_IDS).copied().map(RegionId).collect();
+        listed.sort_unstable();
+        listed.dedup();
+        let unlisted = usize::try_from(count).unwrap_or(usize::MAX).saturating_sub(listed.len());
+        TroubledRegions { since, listed, unlisted }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.listed.is_empty() && self.unlisted == 0
+    }
+
+    /// Returns whether the region is known to be among these.
+    pub fn contains(&self, region: RegionId) -> bool {
+        self.listed.binary_search(&region).is_ok()
+    }
+
+    /// Returns the listed regions that are still among `regions`.
+    pub fn listed_on<'a>(&'a self, regions: &'a NodeRegions<Region>) -> impl Iterator<Item = RegionId> + 'a {
+        self.listed.iter().copied().filter(|region| regions.contains_key(region))
+    }
+
+    pub(super) fn count_on(&self, regions: &NodeRegions<Region>) -> usize {
+        self.listed_on(regions).count().saturating_add(self.unlisted).min(regions.len())
+    }
+}
+
+/// The part of an application's readiness that depends on its keyspace, and on the rest of its pool.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Standing {
+    /// Nothing speaks against the process.
+    Good,
+    /// The process is a worker that must first succeed with one region.
+    OnTrial,
+    /// The process's calls fail while those of others succeed.
+    FailsAlone,
+    /// The keyspace is missing or on another storage, as the text describes.
+    LacksKeyspace(String),
+}
+
+/// The evidence of whether one datanode can serve.
+#[derive(Default)]
+pub struct NodeHealth {
+    /// The datanode's storage checks, port probes and requests.
+    pub vitals: Vitals,
+    /// The error of the latest storage check, or of a sidecar's latest call. Empty if it passed.
+    pub check_error: String,
+    /// The regions with stuck writes.
+    pub stuck: TroubledRegions,
+    /// The regions whose requests fail.
+    pub failing: TroubledRegions,
+    /// The latest error of the first of `failing`.
+    pub request_error: String,
+    /// The reason why the latest probe rejected the port's certificate. Empty if it did not.
+    pub certificate_error: String,
+    /// Whether the port of this process has completed an HTTP/2 or TLS handshake. No other reply counts from then on.
+    pub has_verified_port: bool,
+    /// Whether heartbeat responses request current storage checks.
+    pub checks_wanted: bool,
+    /// When the datanode's port is probed next.
+    pub next_probe_at: BootTime,
+    /// When the stream of a recorded process last closed while its heartbeats were on time.
+    pub disconnected_at: BootTime,
+    /// The process whose loss the quarantine has counted. Cleared if that process returns.
+    pub counted_death: Option<Incarnation>,
+    /// The regions whose calls were running when the process exited, sorted. `None` if they were not reported.
+    pub crash_suspects: Option<Vec<RegionId>>,
+    /// Whether the process cannot serve without the keyspace that it names.
+    pub needs_keyspace: bool,
+    /// The judgement of an application's process. `None` until the control loop has made one.
+    pub standing: Option<Standing>,
+}
+
+impl Empty for NodeHealth {
+    const EMPTY: &'static NodeHealth = &NodeHealth {
+        vitals: Vitals::UNKNOWN,
+        check_error: String::new(),
+        stuck: TroubledRegions::NONE,
+        failing: TroubledRegions::NONE,
+        request_error: String::new(),
+        certificate_error: String::new(),
+        has_verified_port: false,
+        checks_wanted: false,
+        next_probe_at: BootTime::ZERO,
+        disconnected_at: BootTime::ZERO,
+        counted_death: None,
+        crash_suspects: None,
+        needs_keyspace: false,
+        standing: None,
+    };
+}
+
+impl NodeHealth {
+    /// Forgets the evidence about the datanode's previous process.
+    pub(crate) fn record_restart(&mut self) {
+        self.vitals.record_restart();
+        *self = NodeHealth { vitals: self.vitals, ..NodeHealth::default() };
+    }
+
+    /// Returns whether the latest probes of the datanode's port have all failed.
+    pub fn is_port_unreachable(&self) -> bool {
+        let probes = self.vitals.probes();
+        probes.failed && probes.count >= PROBES_TO_REPORT
+    }
+
+    pub(super) fn has_troubled_regions(&self) -> bool {
+        !self.stuck.is_empty() || !self.failing.is_empty()
+    }
+
+    /// Records a report of a datanode that has `regions` regions.
+    pub(super) fn record(&mut self, report: &WriteHealth, regions: usize, now: BootTime) {
+        let ago = |ms: u64| {
+            BootTime::from_nanos(
+                now.as_nanos()
+                    .saturating_sub(u64::try_from(Duration::from_millis(ms).as_nanos()).unwrap_or(u64::MAX)),
+            )
+        };
+        let checks = report.storage_checks.as_ref();
+        let run = |it: &StorageChecks| Run::new(it.failed, it.count, ago(it.for_ms), ago(it.latest_ms_ago));
+        self.vitals.record_checks(checks.map(run), now);
+        let calls = report.calls.as_ref();
+        let called = calls.and_then(|it| it.run.as_ref());
+        self.vitals.record_calls(
+            calls.map(|it| Calls::new(called.map(run).unwrap_or_default(), it.wants_trial, it.has_succeeded)),
+        );
+        // A judgement from before the first report lacks the calls.
+        if std::mem::replace(&mut self.needs_keyspace, report.needs_keyspace) != report.needs_keyspace {
+            self.standing = None;
+        }
+        let cut = |error: &str| error.chars().take(MAX_ERROR_CHARS).collect();
+        self.check_error = checks.or(called).map(|it| cut(&it.error)).unwrap_or_default();
+        self.stuck =
+            TroubledRegions::new(&report.stuck_region_ids, report.stuck_regions, ago(report.stuck_ms));
+        let none = RequestFailures::default();
+        let failures = report.request_failures.as_ref().unwrap_or(&none);
+        self.failing = TroubledRegions::new(&failures.region_ids, failures.regions, ago(failures.for_ms));
+        self.request_error = cut(&failures.error);
+        // The report may still have regions that have just moved away.
+        let failing = usize::try_from(failures.regions_without_success).unwrap_or(usize::MAX).min(regions);
+        self.vitals.record_requests(report.requests_succeed, (failing, regions), self.failing.since, now);
+    }
+}

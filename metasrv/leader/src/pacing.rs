@@ -1,0 +1,143 @@
+//! Adapts the routine work to the size of the fleet and to the leader's lag: heartbeats, UDP renewals, changed region
+//! statistics, and rewrites of lease records.
+//!
+//! The last two serve displays and slow decisions, so a large fleet does them less often. While the leader sheds, the
+//! fleet counts as ten times as large for them.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use metasrv_base::metrics::Metrics;
+use metasrv_core::id::NodeKey;
+use metasrv_core::lane_pace::{Fleet, Pace};
+use metasrv_core::pacing;
+use parking_lot::RwLock;
+
+use crate::fencing::Fencing;
+use crate::nodes::NodeTable;
+use crate::term::{Leadership, TermHandles};
+
+/// Number of datanodes that may list changed statistics within one heartbeat interval.
+const STATS_NODES: usize = 250;
+
+/// Number of unchanged lease records that are rewritten within one region lease. Below this size each one is, so
+/// the watched key range never rests for longer, and no standby lists the store again.
+const REFRESHED_NODES: usize = 1_000;
+
+/// The largest factor by which either is slowed down.
+const MAX_SLOWDOWN: u8 = 10;
+
+/// The intervals that the leader tells its nodes.
+pub struct Pacing {
+    /// The pace of UDP renewals.
+    lane_pace: RwLock<Pace>,
+    /// Number of datanodes that are not lost, at the control loop's last count.
+    live_datanodes: AtomicUsize,
+    leadership: Arc<Leadership>,
+    metrics: Arc<Metrics>,
+    nodes: Arc<NodeTable>,
+    fencing: Arc<Fencing>,
+}
+
+impl Pacing {
+    pub(crate) fn new(term: &TermHandles, nodes: &Arc<NodeTable>, fencing: &Arc<Fencing>) -> Pacing {
+        Pacing {
+            lane_pace: RwLock::default(),
+            live_datanodes: AtomicUsize::new(0),
+            leadership: Arc::clone(&term.leadership),
+            metrics: Arc::clone(&term.metrics),
+            nodes: Arc::clone(nodes),
+            fencing: Arc::clone(fencing),
+        }
+    }
+
+    /// Scales the heartbeat interval to `nodes`, the number of datanodes that are not lost, and to the leader's lag.
+    pub fn adjust_heartbeat_interval(&self, nodes: usize) {
+        let present = self.nodes.heartbeat_interval();
+        let (timing, is_shedding) = (*self.leadership.timing(), self.is_shedding());
+        let paced = if is_shedding { pacing::while_shedding(&timing) } else { timing };
+        let interval = pacing::interval(&paced, nodes, present);
+        if interval == present {
+            return;
+        }
+        self.nodes.set_heartbeat_interval(interval);
+        self.metrics.heartbeat_interval.set(interval.as_secs_f64());
+        tracing::warn!(
+            term = %self.leadership.term(), nodes, full_rate_nodes = self.leadership.timing().full_rate_nodes, from = ?present, to = ?interval,
+            is_shedding,
+            at_its_end = pacing::is_interval_capped(self.leadership.timing(), nodes),
+            "adjusted the heartbeat interval to the number of nodes"
+        );
+    }
+
+    /// Returns whether the leader is overloaded, and skips routine work.
+    pub fn is_shedding(&self) -> bool {
+        self.metrics.lags.is_shedding()
+    }
+
+    /// Returns the time for which nodes should wait for a response before they query the standbys.
+    pub fn response_deadline(&self) -> Duration {
+        let nodes = self.live_datanodes.load(Ordering::Relaxed);
+        pacing::response_deadline(nodes, self.is_shedding(), self.nodes.heartbeat_interval())
+    }
+
+    /// Records that `nodes` datanodes are not lost, of which `holders` have regions, and adapts the pace.
+    pub fn set_fleet_size(&self, nodes: usize, holders: usize) {
+        let fleet = Fleet::new(nodes, holders, self.fencing.is_relied_on());
+        let before = *self.lane_pace.read();
+        let pace = match self.is_shedding() {
+            true => Pace::Paused,
+            false => before.adjusted(fleet, self.nodes.heartbeat_interval()),
+        };
+        *self.lane_pace.write() = pace;
+        self.live_datanodes.store(nodes, Ordering::Relaxed);
+        if pace != before {
+            tracing::info!(
+                term = %self.leadership.term(), nodes, with_regions = holders, interval = ?self.lane_interval(),
+                "adjusted the pace of UDP renewals to the fleet"
+            );
+        }
+    }
+
+    /// Returns the interval between the UDP renewals of a datanode with regions, or `None` while they are paused.
+    pub fn lane_interval(&self) -> Option<Duration> {
+        self.lane_pace.read().interval(self.nodes.heartbeat_interval(), true)
+    }
+
+    /// Returns the interval between this datanode's UDP renewals, or `None` if it should send none.
+    pub fn lane_interval_of(&self, node: &NodeKey) -> Option<Duration> {
+        let pace = *self.lane_pace.read();
+        let has_regions =
+            matches!(pace, Pace::Holders(_)) && self.nodes.get(node).is_some_and(|it| !it.regions.is_empty());
+        pace.interval(self.nodes.heartbeat_interval(), has_regions)
+    }
+
+    /// Returns the interval for a datanode that keeps the first one for the whole stream. It fits the budget even
+    /// if fencing mode is switched on and all datanodes get regions.
+    pub fn fixed_lane_interval(&self) -> Option<Duration> {
+        let (nodes, heartbeat) =
+            (self.live_datanodes.load(Ordering::Relaxed), self.nodes.heartbeat_interval());
+        Pace::All.adjusted(Fleet::new(nodes, nodes, true), heartbeat).interval(heartbeat, true)
+    }
+
+    fn slowdown(&self, full_rate_nodes: usize) -> u8 {
+        let weight = if self.is_shedding() { MAX_SLOWDOWN.into() } else { 1 };
+        let factor =
+            self.live_datanodes.load(Ordering::Relaxed).saturating_mul(weight).div_ceil(full_rate_nodes);
+        u8::try_from(factor).unwrap_or(u8::MAX).clamp(1, MAX_SLOWDOWN)
+    }
+
+    /// Returns the factor by which rewrites of unchanged lease records are slowed down.
+    pub(crate) fn lease_slowdown(&self) -> u8 {
+        self.slowdown(REFRESHED_NODES)
+    }
+
+    /// Returns the minimum time between two lists of a datanode's changed statistics, or zero for no limit.
+    pub fn stats_interval(&self) -> Duration {
+        match self.slowdown(STATS_NODES) {
+            1 => Duration::ZERO,
+            factor => self.nodes.heartbeat_interval().saturating_mul(factor.into()),
+        }
+    }
+}

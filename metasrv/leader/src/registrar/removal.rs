@@ -1,0 +1,149 @@
+//! Removes datanodes. A node is deleted in the same fenced transaction that writes its event.
+
+use dashmap::Entry;
+use metasrv_core::detector::Health;
+use metasrv_core::id::NodeKey;
+use metasrv_proto::admin::{NodeOrderRecord, StoredEvent};
+use metasrv_store::schema::event;
+use metasrv_store::schema::record::Versioned;
+use metasrv_store::store::fenced::{CommitError, Write};
+use metasrv_store::store::{Change, StoreError};
+
+use super::Registrar;
+use crate::nodes::Node;
+use crate::routes::RelocateError;
+
+/// Maximum number of attempts to decommission a node. Asynchronous writes of its lease and stats records can
+/// each cause at most one conflict.
+const MAX_DECOMMISSION_ATTEMPTS: u32 = 3;
+
+impl Registrar {
+    /// Removes a node that has no regions and is not connected. `order` writes the operator setting that
+    /// applies if the node returns. Returns the revision of that write.
+    ///
+    /// # Errors
+    /// [`RelocateError::Commit`] if the write fails, for example because a new process of the node was
+    /// recorded in the meantime. The node is then kept.
+    pub async fn decommission(
+        &self,
+        node: &NodeKey,
+        order: Write,
+        events: Vec<StoredEvent>,
+    ) -> Result<i64, RelocateError> {
+        let recorded = self.nodes.get(node).map_or(0, |entry| entry.record_revision);
+        let mut writes = vec![order];
+        if recorded != 0 {
+            let change = Change::Delete { key: self.writer.keys().node(node) };
+            writes.push(Write { change, expected_mod_revision: recorded });
+        }
+        let mut attempts = 1;
+        let revision = loop {
+            let deletions = self.lease_and_stats_deletions(node).await.map_err(CommitError::Refused)?;
+            let all = writes.iter().cloned().chain(deletions).collect();
+            let error = match self.routes.change_routes(&[], all, events.clone()).await {
+                Ok(revision) => break revision,
+                Err(error) => error,
+            };
+            if let RelocateError::Commit(CommitError::Conflict { found }) = &error {
+                let revisions =
+                    found.iter().map(|found| found.as_ref().map_or(0, |found| found.mod_revision));
+                let is_write_behind =
+                    writes.iter().zip(revisions).all(|(write, found)| write.expected_mod_revision == found);
+                if is_write_behind && attempts < MAX_DECOMMISSION_ATTEMPTS {
+                    attempts += 1;
+                    continue;
+                }
+                if recorded != 0 {
+                    self.reconcile_node(node, found.get(1).and_then(Option::as_ref));
+                }
+            }
+            return Err(error);
+        };
+        // Queue deletions, which replace any lease or stats writes that are still pending.
+        self.writer.queue_node_deletions(node);
+        if self.nodes.remove_if(node, |_, entry| entry.regions.is_empty()).is_some() {
+            self.storages.remove(node);
+            self.writer.sidecar_names().retire(node);
+        }
+        Ok(revision)
+    }
+
+    /// Returns the writes that delete a node's lease and stats records. A leftover lease record would keep
+    /// the node visible on the standbys.
+    async fn lease_and_stats_deletions(&self, node: &NodeKey) -> Result<Vec<Write>, StoreError> {
+        let mut writes = Vec::new();
+        for key in [self.writer.keys().lease(node), self.writer.keys().stats(node)] {
+            let expected_mod_revision =
+                self.writer.reader().get(&key).await?.map_or(0, |found| found.mod_revision);
+            writes.push(Write { change: Change::Delete { key }, expected_mod_revision });
+        }
+        Ok(writes)
+    }
+
+    /// Removes decommissioned nodes for which only a lease record is left. Older versions deleted the lease
+    /// after writing the operator setting, and could lose leadership in between.
+    pub(crate) fn finish_decommissions(&self, orders: &[(NodeKey, Versioned<NodeOrderRecord>)]) {
+        for (node, _) in orders.iter().filter(|(_, order)| order.value.decommissioned) {
+            if self
+                .nodes
+                .remove_if(node, |_, entry| entry.record_revision == 0 && entry.regions.is_empty())
+                .is_some()
+            {
+                self.writer.queue_node_deletions(node);
+            }
+        }
+    }
+
+    /// Removes up to one batch of datanodes that have no regions and are gone for good. A removed datanode that
+    /// returns is treated as a new node.
+    ///
+    /// # Errors
+    /// [`CommitError`] if the write fails. The nodes then stay in the table.
+    pub async fn remove_departed(&self, departed: &[NodeKey]) -> Result<(), CommitError> {
+        // The lock keeps the registrar from recording processes. A node that returns now is unknown, so it is
+        // recorded again before any grant.
+        let _serial = self.routes.lock().await;
+        let (listening, now) = (self.nodes.silence_clock(), self.clock.now());
+        let is_gone = |node: &Node| {
+            node.regions.is_empty()
+                && !node.recording
+                && (node.is_dead() || matches!(self.nodes.health(node, &listening, now), Health::Lost { .. }))
+        };
+        departed.iter().for_each(|key| self.nodes.clear_unserved(key));
+        let taken: Vec<(NodeKey, Box<Node>)> =
+            departed.iter().filter_map(|key| self.nodes.remove_if(key, |_, node| is_gone(node))).collect();
+        let recorded = || taken.iter().filter(|(_, node)| node.record_revision != 0);
+        let mut writes: Vec<Write> = recorded()
+            .map(|(key, node)| Write {
+                change: Change::Delete { key: self.writer.keys().node(key) },
+                expected_mod_revision: node.record_revision,
+            })
+            .collect();
+        writes.extend(
+            self.writer.timeline_entry(taken.iter().map(|(key, _)| event::node_forgotten(key)).collect()),
+        );
+        if let Err(error) = self.writer.commit(writes).await {
+            let changed: Vec<NodeKey> = recorded().map(|(key, _)| *key).collect();
+            for (key, node) in taken {
+                match self.nodes.entry(key) {
+                    Entry::Vacant(place) => drop(place.insert(node)),
+                    // The node has returned. Keep the revision, so that its stored record can be overwritten.
+                    Entry::Occupied(mut known) => known.get_mut().record_revision = node.record_revision,
+                }
+            }
+            if let CommitError::Conflict { found } = &error {
+                for (key, found) in changed.iter().zip(found) {
+                    self.reconcile_node(key, found.as_ref());
+                }
+            }
+            return Err(error);
+        }
+        for (node, _) in &taken {
+            self.storages.remove(node);
+            self.writer.sidecar_names().retire(node);
+            self.writer.queue_node_deletions(node);
+            tracing::info!(term = %self.leadership.term(), %node, "removed a datanode that has no regions and is gone");
+        }
+        Ok(())
+    }
+}

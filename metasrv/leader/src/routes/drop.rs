@@ -1,0 +1,117 @@
+//! Drops regions, and has their storages fence and record them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use metasrv_core::catalog;
+use metasrv_core::id::{Epoch, NodeKey, RegionId};
+use metasrv_store::schema::event;
+use metasrv_store::schema::region::Region;
+use metasrv_store::store::Change;
+use metasrv_store::store::fenced::{CommitError, Write};
+
+use super::{RelocateError, Routes};
+use crate::channels::LeaderRequest;
+
+impl Routes {
+    /// Atomically deletes the routes of up to one batch of regions. `why` is recorded in the
+    /// history.
+    ///
+    /// The next heartbeat response instructs each node to close its dropped regions. With fencing, the
+    /// storage rejects the last writers before this function returns.
+    ///
+    /// # Errors
+    /// [`RelocateError::Moved`] if a node no longer leads its region under the given epoch. Nothing is
+    /// written in that case.
+    pub async fn drop_regions(
+        &self,
+        regions: &[(NodeKey, RegionId, Epoch)],
+        why: &str,
+    ) -> Result<(), RelocateError> {
+        let serial = self.counter.lock().await;
+        let mut writes = Vec::with_capacity(regions.len().saturating_add(1));
+        for (node, region, at) in regions {
+            let found = self.nodes.get(node).and_then(|entry| {
+                entry.regions.get(region).filter(|known| known.epoch == *at).map(|known| known.revision)
+            });
+            let expected_mod_revision = found.ok_or(RelocateError::Moved(*region))?;
+            let change = Change::Delete { key: self.writer.keys().region(*region) };
+            writes.push(Write { change, expected_mod_revision });
+        }
+        let events = regions.iter().map(|(node, region, at)| event::region_dropped(node, *region, *at, why));
+        writes.extend(self.writer.timeline_entry(events.collect()));
+        match self.writer.commit(writes).await {
+            Ok(_) => {}
+            // The routes were already deleted externally, which is the intended result.
+            Err(CommitError::Conflict { found })
+                if found.len() >= regions.len() && found.iter().take(regions.len()).all(Option::is_none) =>
+            {
+                tracing::error!(term = %self.leadership.term(), ?regions, "routes of dropped regions were already deleted from the store by another client");
+            }
+            Err(error) => {
+                if let CommitError::Conflict { found } = &error {
+                    for ((node, region, _), found) in regions.iter().zip(found) {
+                        self.reconcile_routes(node, std::iter::once((*region, found.as_ref())));
+                    }
+                }
+                return Err(error.into());
+            }
+        }
+        let (mut to_fence, mut to_record) = (Vec::new(), Vec::new());
+        for (node, region, epoch) in regions {
+            if let Some(mut entry) = self.nodes.get_mut(node) {
+                if entry.regions.get(region).is_some_and(|route| route.range().is_none()) {
+                    let entry_of_drop = catalog::Entry::RegionDropped(*region, catalog::drop_epoch(*epoch));
+                    to_record.push((*node, *region, entry_of_drop));
+                }
+                if self.fencing.is_storage_fenced(&entry) && *entry.storage_of(*region) == *entry.storage {
+                    to_fence.push((*node, *region, *epoch));
+                    // A merged-away region is fenced only when its neighbour takes over its keys, which may
+                    // not have happened yet.
+                    let merged = entry.regions.get(region).and_then(Region::merged_source);
+                    let merged = merged.filter(|_| {
+                        metasrv_core::guard::enabled(metasrv_core::guard::Rule::DropFencesSource)
+                    });
+                    to_fence.extend(merged.map(|source| (*node, source, *epoch)));
+                }
+                self.nodes.remove_route(node, &mut entry, *region);
+                entry.unwritten.remove(region);
+            }
+            self.metrics.regions.dec();
+            tracing::info!(term = %self.leadership.term(), %region, %node, %epoch, why, "region dropped");
+        }
+        drop(serial);
+        if !to_fence.is_empty()
+            && let Err(error) =
+                self.control.request(|reply| LeaderRequest::FenceDropped(to_fence, reply)).await
+        {
+            tracing::warn!(%error, "failed to fence dropped regions, so their last writers may still write");
+        }
+        self.record_drops(to_record.into_iter()).await;
+        Ok(())
+    }
+
+    /// Adds entries to the catalogs of the storages that hold these regions. Without its entry, a recovery brings a
+    /// dropped region back, which loses nothing. So a failure does not stop the drop.
+    pub(crate) async fn record_drops(
+        &self,
+        drops: impl Iterator<Item = (NodeKey, RegionId, catalog::Entry)>,
+    ) {
+        let mut by_storage: BTreeMap<Arc<str>, BTreeSet<String>> = BTreeMap::new();
+        for (node, region, entry) in drops {
+            let Some(known) = self.nodes.get(&node) else { continue };
+            let named = known.regions.get(&region).and_then(|route| route.attributes.storage.clone());
+            by_storage
+                .entry(named.unwrap_or_else(|| Arc::clone(&known.storage)))
+                .or_default()
+                .insert(entry.to_string());
+        }
+        by_storage.retain(|storage, _| !storage.is_empty());
+        if !by_storage.is_empty()
+            && let Err(error) =
+                self.control.request(|reply| LeaderRequest::RecordDrops(by_storage, reply)).await
+        {
+            tracing::warn!(%error, "failed to record a drop in the storage");
+        }
+    }
+}
