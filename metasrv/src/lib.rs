@@ -1,6 +1,9 @@
-//! The command line of the `metasrv` program. ARCHITECTURE.md describes the server's crates.
+//! The program `metasrv` as a library. ARCHITECTURE.md describes the server's crates.
 //!
-//! This library is internal, and may change with any commit. Other programs use `datanode` and `metasrv-client`, which
-//! stay compatible.
+//! [`embed`] runs the server with further heartbeat handlers, and stays compatible. Datanodes and clients use the crates
+//! `datanode` and `metasrv-client` instead.
 
+// Internal: it may change with any commit.
+#[doc(hidden)]
 pub mod command;
+pub mod embed;

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the README's installation without a clone, and then a playground of the installed programs.
+"""Runs the README's installation without a clone, a playground of the installed programs, and an embedder's build.
 
     python3 tests/manual/install.py
 
@@ -8,6 +8,7 @@ URL, so it does not see uncommitted changes. It makes debug builds, which compil
 """
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -38,6 +39,16 @@ def seed_target() -> None:
         shutil.rmtree(fingerprint)
 
 
+def build_embedder(directory: Path, environment: dict[str, str]) -> None:
+    """Builds a copy of the heartbeat handler's example, as its README says."""
+    copy = directory / "heartbeat-handler"
+    shutil.copytree(ROOT / "examples/heartbeat-handler", copy)
+    manifest = copy / "Cargo.toml"
+    manifest.write_text(re.sub(r'path = "\.\.[^"]*"', f'git = "{ROOT.as_uri()}"', manifest.read_text()))
+    subprocess.run(["cargo", "build"], cwd=copy, env=environment | {"CARGO_PROFILE_DEV_DEBUG": "false"}, check=True)
+    subprocess.run([TARGET / "install/debug/depth-metasrv", "serve", "--help"], stdout=subprocess.DEVNULL, check=True)
+
+
 def main() -> int:
     [block] = [block for block in read_blocks("README.md") if "--git" in block.text]
     seed_target()
@@ -60,7 +71,8 @@ def main() -> int:
             playground, cwd=directory, env=environment, stdin=subprocess.DEVNULL, text=True
         )
         assert output.endswith(" 0 lost\n"), output
-    print("1 passed, 0 failed")
+        build_embedder(Path(directory), environment)
+    print("2 passed, 0 failed")
     return 0
 
 

@@ -155,7 +155,7 @@ const SERVER_CRATES: [(&str, &str); 10] = [
 /// The crates outside the server, and the workspace crates that each may use. The prefix `metasrv-` is omitted.
 ///
 /// The simulation and the system tests do not use `metasrv`, so an edit in a command-line crate does not recompile them.
-const OTHER_CRATES: [(&str, &str); 21] = [
+const OTHER_CRATES: [(&str, &str); 22] = [
     ("metasrv-proto", ""),
     ("metasrv-core", ""),
     ("metasrv-tls", ""),
@@ -180,6 +180,7 @@ const OTHER_CRATES: [(&str, &str); 21] = [
     ("metasrv-chaos", "tests proto core client tls store datanode datanode-postgres"),
     ("accounts", "datanode datanode-postgres"),
     ("embed", "datanode"),
+    ("heartbeat-handler", "datanode metasrv"),
     ("queue", "datanode embed"),
     ("metasrv-core-proof", ""),
     ("metasrv-proof", "core-proof"),

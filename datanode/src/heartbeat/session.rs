@@ -23,6 +23,7 @@ use crate::instructions::mailbox::OutgoingMessage;
 use crate::lease::followers::FollowerTable;
 use crate::lease::followers::report::ReportKind;
 use crate::lease::region_report::{BRIEF_REPORT_THRESHOLD, ReportBody};
+use crate::mutex::lock;
 use crate::response_handler::{HandleControl, HandlerError, HeartbeatResponseHandler, ResponseContext};
 
 /// Time for which region changes are batched before they are reported. An instruction that opens 1,000
@@ -124,6 +125,7 @@ impl DatanodeSession {
             ReportKind::Scheduled => true,
         };
         let served = if reports_served { self.shared.served.take(&*keeper.server) } else { Vec::new() };
+        let extensions = lock(&self.shared.extensions).clone();
         HeartbeatRequest {
             duration_since_epoch,
             region_stats,
@@ -137,6 +139,7 @@ impl DatanodeSession {
             write_health: self.shared.keeper.health.report(self.shared.has_storage_check).map(Box::new),
             storage: self.shared.storage.clone().filter(|_| handshake).map(Box::new),
             served,
+            extensions,
             follower_set: self.follower_set(kind).map(Box::new),
             ..self.base_request()
         }

@@ -1,5 +1,6 @@
 //! State shared by the heartbeat task, its session and the UDP renewals.
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 
@@ -37,4 +38,6 @@ pub(crate) struct HeartbeatState {
     /// The latest reason why a replica has not accepted this datanode's installation.
     pub(crate) rejection: Mutex<Option<Rejection>>,
     pub(crate) served: ServedReports,
+    /// The application's values, which each heartbeat carries.
+    pub(crate) extensions: Mutex<HashMap<String, Vec<u8>>>,
 }

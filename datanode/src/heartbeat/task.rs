@@ -10,6 +10,7 @@
 //!                                                                   Instruction, HeartbeatConfig
 //! ```
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -37,8 +38,15 @@ use crate::instructions::queue::{CloseRegionsHandler, ExecutorReceiver, Instruct
 use crate::instructions::region_work::RegionWorkQueues;
 use crate::lease::alive_keeper::RegionAliveKeeper;
 use crate::lease::followers::FollowerTable;
+use crate::mutex::lock;
 use crate::region_server::{RegionEventReceiver, RegionEventSender, RegionServer, Storage, region_events};
 use crate::response_handler::{HandlerGroupExecutor, HeartbeatResponseHandler};
+
+/// Maximum number of values in the `extensions` of a heartbeat that metasrv accepts.
+const MAX_EXTENSIONS: usize = 64;
+
+/// Maximum total size of those values and their names, in bytes.
+const MAX_EXTENSION_BYTES: usize = 1 << 20;
 
 /// The configuration of a [`HeartbeatTask`]. Create it with [`new`](Self::new), and then set optional fields.
 pub struct HeartbeatTaskOptions {
@@ -262,6 +270,7 @@ impl HeartbeatTask {
             has_stream: AtomicBool::new(false),
             rejection: Mutex::default(),
             served: ServedReports::default(),
+            extensions: Mutex::default(),
         });
         let parts = TaskInputs { interval, replies, events, commands: orders, instructions };
         let (stop, end) = (watch::channel(false).0, watch::channel(None).0);
@@ -274,6 +283,30 @@ impl HeartbeatTask {
     /// second. metasrv then detects a hung process sooner.
     pub fn set_renewal_lane(&self, on: bool) {
         self.shared.udp_enabled.store(on, Ordering::Relaxed);
+    }
+
+    /// Replaces the named values that each later heartbeat carries in `extensions`. metasrv ignores them, unless it was
+    /// built with a heartbeat handler that reads them.
+    ///
+    /// # Errors
+    /// Returns [`InvalidOptions`] for more than 64 values, or more than 1 MiB with their names. metasrv would refuse
+    /// such heartbeats, so the earlier values stay.
+    pub fn set_extensions(
+        &self,
+        values: impl IntoIterator<Item = (impl Into<String>, impl Into<Vec<u8>>)>,
+    ) -> Result<(), InvalidOptions> {
+        let values: HashMap<String, Vec<u8>> =
+            values.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
+        let bytes: usize = values.iter().map(|(name, value)| name.len() + value.len()).sum();
+        if values.len() > MAX_EXTENSIONS || bytes > MAX_EXTENSION_BYTES {
+            let rule = format!(
+                "must have at most {MAX_EXTENSIONS} values and {MAX_EXTENSION_BYTES} bytes, but has {} and {bytes}",
+                values.len()
+            );
+            return Err(InvalidOptions { violations: vec![Violation { field: "extensions", rule }] });
+        }
+        *lock(&self.shared.extensions) = values;
+        Ok(())
     }
 
     /// Spawns the background task. A second call only logs a warning.

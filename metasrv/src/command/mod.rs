@@ -16,6 +16,7 @@ use metasrv_base::config::{self, Config, ConfigErrors, LoadedConfig, Problem};
 use metasrv_base::faults::Faults;
 use metasrv_base::logging;
 use metasrv_playground as playground;
+use metasrv_server::heartbeat::embedded::EmbeddedHandler;
 use metasrv_server::server::{self, ProcessContext};
 use metasrv_store::installation::InstallationMode;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -89,6 +90,11 @@ struct Serve {
 
 /// Parses the command line, runs the subcommand, and returns its exit code.
 pub fn main() -> ExitCode {
+    run(Vec::new())
+}
+
+/// Like [`main`], with further heartbeat handlers for `serve`.
+pub(crate) fn run(handlers: Vec<EmbeddedHandler>) -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
@@ -102,7 +108,7 @@ pub fn main() -> ExitCode {
             let LoadedConfig { settings, config, warnings, certificate_problems: unfit } =
                 config::load(&arguments.settings, std::env::vars_os());
             match config {
-                Ok(config) => serve(config, settings, &[warnings, unfit].concat(), arguments),
+                Ok(config) => serve(config, settings, &[warnings, unfit].concat(), arguments, handlers),
                 Err(problems) => report_config_errors(&problems),
             }
         }
@@ -122,7 +128,13 @@ pub fn main() -> ExitCode {
     }
 }
 
-fn serve(config: Config, settings: Settings, warnings: &[Problem], arguments: Serve) -> ExitCode {
+fn serve(
+    config: Config,
+    settings: Settings,
+    warnings: &[Problem],
+    arguments: Serve,
+    handlers: Vec<EmbeddedHandler>,
+) -> ExitCode {
     let faults = arguments.fault_injection.then(Faults::default);
     let sharding_round = arguments.sharding_round.unwrap_or(config.sharding_round);
     let config = Config { sharding_round, ..config };
@@ -136,7 +148,7 @@ fn serve(config: Config, settings: Settings, warnings: &[Problem], arguments: Se
         for warning in warnings {
             tracing::warn!("{warning}");
         }
-        let process = ProcessContext { logs, settings, flags, asked };
+        let process = ProcessContext { logs, settings, flags, asked, handlers };
         server::run(config, faults, process).await.map_err(|error| error.to_string())
     });
     let error = result.and_then(|served| served).err();

@@ -6,6 +6,7 @@
 //! | 1 | [`CheckLeaderHandler`] | on a standby, responds with `NOT_LEADER` and the leader's address |
 //! | 2 | [`ProbeHandler`] | completes a probe, without storing any state |
 //! | 3 | [`MailboxHandler`] | delivers instruction replies, and reports failures to open regions to the leader |
+//! | | [`EmbeddedHandler`] | each handler that an embedder has added |
 //! | 4 | [`KeepLeaseHandler`] | records the node's last activity and address |
 //! | 5 | [`CollectStatsHandler`] | collects the stats of the node and its regions |
 //! | 6 | [`RegionLeaseHandler`] | records the node's followers and whether it can write, and renews its region leases |
@@ -32,6 +33,7 @@ use metasrv_proto::meta::mailbox_message::Payload;
 use metasrv_proto::meta::{HeartbeatRequest, HeartbeatResponse, MailboxMessage, RegionLease, ResponseHeader};
 
 use crate::election::observer::KnownLeader;
+use crate::heartbeat::embedded::EmbeddedHandler;
 
 pub use crate::heartbeat::collect_stats::CollectStatsHandler;
 pub use crate::heartbeat::region_lease::RegionLeaseHandler;
@@ -127,7 +129,7 @@ pub enum HandleControl {
 
 /// A failure of a heartbeat handler. Closes the stream with an internal error.
 #[derive(Debug, thiserror::Error)]
-#[error("{handler}: {why}")]
+#[error("heartbeat handler {handler}: {why}")]
 pub struct HandlerError {
     /// Name of the handler that failed.
     pub handler: &'static str,
@@ -137,8 +139,7 @@ pub struct HandlerError {
 
 /// One step of the heartbeat handler chain.
 pub trait HeartbeatHandler: Send + Sync {
-    /// Returns the handler's name, by which embedders position their own handlers. Read once, when the
-    /// handler is added.
+    /// Returns the handler's name. Read once, when the handler is added.
     fn name(&self) -> &'static str;
 
     /// Returns whether the handler runs for nodes of this role.
@@ -189,39 +190,24 @@ impl HeartbeatHandlerGroup {
         self.handlers.push(NamedHandler { name: handler.name(), handler });
     }
 
-    /// Inserts a custom handler before the handler called `name`.
-    ///
-    /// # Errors
-    /// Returns [`UnknownHandler`] if no handler has that name.
-    pub fn add_before(
-        &mut self,
-        name: &str,
-        handler: Box<dyn HeartbeatHandler>,
-    ) -> Result<(), UnknownHandler> {
-        let at = self.position(name)?;
-        self.handlers.insert(at, NamedHandler { name: handler.name(), handler });
-        Ok(())
+    /// Adds an embedder's handlers. They run before any state of the node changes, so a datanode whose heartbeats they
+    /// keep rejecting is declared lost, instead of holding leases that never reach it.
+    #[must_use]
+    pub fn with_embedded(mut self, handlers: &[EmbeddedHandler]) -> HeartbeatHandlerGroup {
+        let at = self.position(KeepLeaseHandler.name());
+        let named = handlers.iter().map(|it| NamedHandler { name: it.name(), handler: Box::new(it.clone()) });
+        self.handlers.splice(at..at, named);
+        self
     }
 
-    /// Inserts a custom handler after the handler called `name`.
-    ///
-    /// # Errors
-    /// Returns [`UnknownHandler`] if no handler has that name.
-    pub fn add_after(
-        &mut self,
-        name: &str,
-        handler: Box<dyn HeartbeatHandler>,
-    ) -> Result<(), UnknownHandler> {
-        let at = self.position(name)?.saturating_add(1);
-        self.handlers.insert(at, NamedHandler { name: handler.name(), handler });
-        Ok(())
+    /// Inserts a handler before the one called `name`.
+    #[cfg(test)]
+    pub(super) fn add_before(&mut self, name: &str, handler: Box<dyn HeartbeatHandler>) {
+        self.handlers.insert(self.position(name), NamedHandler { name: handler.name(), handler });
     }
 
-    fn position(&self, name: &str) -> Result<usize, UnknownHandler> {
-        self.handlers
-            .iter()
-            .position(|named| named.name == name)
-            .ok_or_else(|| UnknownHandler(name.to_owned()))
+    fn position(&self, name: &str) -> usize {
+        self.handlers.iter().take_while(|named| named.name != name).count()
     }
 
     /// Returns the names of the handlers, in execution order.
@@ -264,11 +250,6 @@ impl HeartbeatHandlerGroup {
         Ok(accumulator.into_response(request.sequence))
     }
 }
-
-/// Error for a name that matches no handler in the chain.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("there is no heartbeat handler named {0:?}")]
-pub struct UnknownHandler(pub String);
 
 /// Completes the response with a `NOT_LEADER` error unless this replica currently leads. In embedded mode the
 /// only replica always leads.
@@ -459,27 +440,6 @@ impl HeartbeatHandler for ProbeHandler {
 mod tests {
     use super::*;
 
-    struct Extra;
-
-    impl HeartbeatHandler for Extra {
-        fn name(&self) -> &'static str {
-            "Extra"
-        }
-
-        fn is_acceptable(&self, _: Role) -> bool {
-            true
-        }
-
-        fn handle(
-            &self,
-            _: &HeartbeatRequest,
-            _: &Context,
-            _: &mut HeartbeatAccumulator,
-        ) -> Result<HandleControl, HandlerError> {
-            Ok(HandleControl::Continue)
-        }
-    }
-
     #[test]
     fn the_handlers_stand_in_their_order() {
         let group = HeartbeatHandlerGroup::standard();
@@ -489,12 +449,9 @@ mod tests {
     }
 
     #[test]
-    fn an_embedder_adds_handlers_by_the_name_of_a_neighbour() {
-        let mut group = HeartbeatHandlerGroup::standard();
-        group.add_before("KeepLease", Box::new(Extra)).unwrap();
-        group.add_after("PersistStats", Box::new(Extra)).unwrap();
-        assert_eq!(group.names()[3], "Extra");
-        assert_eq!(group.names().last(), Some(&"Extra"));
-        assert!(group.add_after("Nobody", Box::new(Extra)).is_err());
+    fn an_embedders_handlers_keep_their_order_before_the_lease_is_recorded() {
+        let handlers = ["KeepLease", "Second"].map(|name| EmbeddedHandler::new(name, |_| Ok(())));
+        let group = HeartbeatHandlerGroup::standard().with_embedded(&handlers);
+        assert_eq!(group.names()[2..6], ["Mailbox", "KeepLease", "Second", "KeepLease"]);
     }
 }

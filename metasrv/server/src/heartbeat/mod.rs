@@ -2,6 +2,7 @@
 
 mod admission;
 pub mod collect_stats;
+pub mod embedded;
 pub mod framing;
 pub mod handlers;
 pub mod lag;

@@ -27,6 +27,7 @@ use metasrv_store::store::memory::MemoryStore;
 use prost::Message as _;
 use tokio::task::JoinSet;
 
+use crate::heartbeat::embedded::EmbeddedHandler;
 use crate::heartbeat::handlers::{
     Context, HandleControl, HandlerError, HeartbeatAccumulator, HeartbeatHandler, HeartbeatHandlerGroup,
     NoLeaderHint,
@@ -104,6 +105,10 @@ impl Bench {
     }
 
     fn answer(&self, request: &HeartbeatRequest) -> HeartbeatResponse {
+        self.try_answer(request).unwrap()
+    }
+
+    fn try_answer(&self, request: &HeartbeatRequest) -> Result<HeartbeatResponse, HandlerError> {
         let context = Context {
             node: node(1),
             process: Some(process(7)),
@@ -114,7 +119,7 @@ impl Bench {
             wall_ms: 0,
             metrics: &self.metrics,
         };
-        self.group.handle(request, &context).unwrap()
+        self.group.handle(request, &context)
     }
 
     /// Handles `request` `times` times, and returns the mean duration in nanoseconds.
@@ -184,7 +189,7 @@ impl HeartbeatHandler for StopGrantingHandler {
 async fn a_leader_that_stops_granting_during_a_heartbeat_says_so() {
     for by_digest in [true, false] {
         let mut bench = Bench::new(3).await;
-        bench.group.add_before("RegionLease", Box::new(StopGrantingHandler)).unwrap();
+        bench.group.add_before("RegionLease", Box::new(StopGrantingHandler));
         let answer = bench.answer(if by_digest { &bench.steady } else { &bench.listed });
         assert_eq!(answer.region_lease, None);
         let error = answer.header.and_then(|header| header.error);
@@ -203,4 +208,29 @@ async fn what_a_steady_heartbeat_costs() {
         let listed = bench.time(&bench.listed, 500);
         println!("{regions} regions: {steady} ns by digest, {listed} ns by list");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_embedders_error_or_panic_fails_only_that_heartbeat() {
+    let mut bench = Bench::new(3).await;
+    let handler = EmbeddedHandler::new("Picky", |heartbeat| match heartbeat.extension("do") {
+        Some(b"fail") => Err("x".repeat(10_000).into()),
+        Some(b"panic") => panic!("node {} is odd", heartbeat.node_id()),
+        _ => Ok(()),
+    });
+    bench.group = HeartbeatHandlerGroup::standard().with_embedded(&[handler]);
+    let with = |value: &str| HeartbeatRequest {
+        extensions: [("do".to_owned(), value.into())].into(),
+        ..bench.steady.clone()
+    };
+    let heard = || bench.leader.nodes().get(&node(1)).unwrap().heartbeat_count;
+    let before = heard();
+    for (value, why) in [("fail", "x".repeat(512)), ("panic", "panicked: node 1 is odd".to_owned())] {
+        let error = bench.try_answer(&with(value)).unwrap_err();
+        assert_eq!(error.to_string(), format!("heartbeat handler Picky: {why}"));
+    }
+    assert_eq!(heard(), before, "a rejected heartbeat was recorded");
+    assert_eq!(renewed(&bench.answer(&with("pass"))), Some(3));
+    let reply = HeartbeatRequest { mailbox_message: Some(Box::default()), ..with("fail") };
+    assert!(bench.try_answer(&reply).is_ok(), "the handler got the reply to an instruction");
 }

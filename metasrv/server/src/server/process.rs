@@ -18,6 +18,7 @@ use tokio::sync::watch;
 
 use super::environment;
 use super::error::ServeError;
+use crate::heartbeat::embedded::EmbeddedHandler;
 
 /// Name of the only setting that SIGHUP applies without a restart.
 const RELOADABLE_SETTING: &str = "log-level";
@@ -33,6 +34,8 @@ pub struct ProcessContext {
     pub flags: Flags,
     /// The operator's startup options for the installation, such as `--new-installation`.
     pub asked: InstallationMode,
+    /// The heartbeat handlers that an embedder has added.
+    pub handlers: Vec<EmbeddedHandler>,
 }
 
 /// Runs a replica until SIGTERM or SIGINT. A second signal skips the graceful shutdown.
