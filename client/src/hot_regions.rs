@@ -1,10 +1,12 @@
-//! Client for the list of hot regions in the `metasrv.v1.Overview` service.
+//! Client for the hot regions and the stored records of nodes in the `metasrv.v1.Overview` service.
 
 use std::time::Duration;
 
 use metasrv_proto::admin::overview_client::OverviewClient as Stub;
-use metasrv_proto::admin::{HotRegion, ListHotRegionsRequest};
-use tonic::Code;
+use metasrv_proto::admin::{
+    HotRegion, ListHotRegionsRequest, ReadNodeRecordsRequest, ReadNodeRecordsResponse,
+};
+use tonic::{Code, Response, Status};
 
 use crate::admin_call::{AdminCaller, Idempotency};
 use crate::client::MetaClient;
@@ -18,7 +20,7 @@ pub struct OverviewClient {
 }
 
 impl MetaClient {
-    /// Returns a client for the current load of the cluster.
+    /// Returns a client for the current load of the cluster, and for the stored records of nodes.
     pub fn overview(&self) -> OverviewClient {
         OverviewClient { caller: AdminCaller::new(self.clone()) }
     }
@@ -50,5 +52,27 @@ impl OverviewClient {
             }
         };
         self.caller.call_leader("list hot regions", Idempotency::Idempotent, call).await
+    }
+
+    /// Returns what the metadata store holds for a node. Any replica serves this call.
+    ///
+    /// # Errors
+    /// [`ClientError`] if no replica can read the store, or if all are too old for this call.
+    pub async fn node_records(
+        &self,
+        request: ReadNodeRecordsRequest,
+    ) -> Result<ReadNodeRecordsResponse, ClientError> {
+        let call = |channel| {
+            let request = request.clone();
+            async move {
+                Stub::new(channel).read_node_records(request).await.map(Response::into_inner).map_err(
+                    |status| match status.code() {
+                        Code::Unimplemented => Status::unavailable("the replica is older than 0.1.3"),
+                        _ => status,
+                    },
+                )
+            }
+        };
+        self.caller.call_any_replica("read the node's records", call).await
     }
 }

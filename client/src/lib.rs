@@ -12,7 +12,20 @@
 //! | register a frontend with metasrv | [`FrontendTask`] |
 //! | open a raw heartbeat stream | [`MetaClient::heartbeat`] |
 //! | manage regions, nodes and keyspaces | [`AdminClient`], [`OperationsClient`], [`KeyspacesClient`] |
-//! | find the busiest regions and their hottest keys | [`OverviewClient`] |
+//! | find the busiest regions and their hottest keys, or read a node's stored records | [`OverviewClient`] |
+//!
+//! # Registering a frontend
+//!
+//! ```no_run
+//! use metasrv_client::{FrontendOptions, FrontendTask, MetaClient};
+//!
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let client = MetaClient::frontend(["10.0.0.1:3002"])?;
+//! let frontend = FrontendTask::start(client.clone(), FrontendOptions::new("10.0.0.9:8080"))?;
+//! println!("registered as {:?}", frontend.registered().await);
+//! # Ok(())
+//! # }
+//! ```
 //!
 //! # Routing a request
 //!

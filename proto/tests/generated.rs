@@ -50,7 +50,7 @@ const HASHED_MESSAGES: [&str; 3] =
 ///
 /// The generator's own option for defaults does not fit: it applies to all methods, and removes the
 /// associated stream types that those servers name.
-const METHODS_WITH_DEFAULTS: [(&str, &str); 19] = [
+const METHODS_WITH_DEFAULTS: [(&str, &str); 20] = [
     ("Inspection", "read_log"),
     ("KeyValue", "delete"),
     ("KeyValue", "status"),
@@ -67,6 +67,7 @@ const METHODS_WITH_DEFAULTS: [(&str, &str); 19] = [
     ("Operations", "set_followers"),
     ("Operations", "unpin_regions"),
     ("Overview", "list_hot_regions"),
+    ("Overview", "read_node_records"),
     ("Supervisor", "certify_crash"),
     ("Supervisor", "leave"),
     ("Supervisor", "offer_storage"),

@@ -48,7 +48,7 @@ const CALLS: [(&str, &str); 9] = [
     ),
     (
         "viewer viewer+frontend peer ada root",
-        "Overview/Watch Overview/FindRegions Overview/ListBusiestRegions Overview/ListHotRegions",
+        "Overview/Watch Overview/FindRegions Overview/ListBusiestRegions Overview/ListHotRegions Overview/ReadNodeRecords",
     ),
     (
         "viewer+frontend nobody frontend node peer ada root",

@@ -94,7 +94,8 @@ pub const READ_ROUTES: [Endpoint; 18] = [
     },
     Endpoint {
         name: "/nodes/{id}",
-        description: "Returns one datanode, its busiest regions, and whether it is safe to stop.",
+        description: "Returns one datanode, its busiest regions, and whether it is safe to stop. It omits the field \
+                      `stored`, which would cost a read of etcd on each refresh.",
         metactl: Some("node show"),
         parameters: &[CLUSTER],
     },

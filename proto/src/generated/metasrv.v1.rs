@@ -10024,6 +10024,41 @@ pub struct HotRegion {
     #[prost(message, optional, tag = "3")]
     pub hot_key: ::core::option::Option<SampledKey>,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadNodeRecordsRequest {
+    /// `datanode`, `frontend` or `flownode`.
+    #[prost(string, tag = "1")]
+    pub role: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub cluster_id: u64,
+    #[prost(uint64, tag = "3")]
+    pub node_id: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadNodeRecordsResponse {
+    /// The node's keys that exist.
+    #[prost(message, repeated, tag = "1")]
+    pub keys: ::prost::alloc::vec::Vec<StoredKey>,
+    /// Absent if the key does not exist, or if its value cannot be decoded.
+    #[prost(message, optional, tag = "2")]
+    pub lease: ::core::option::Option<NodeLeaseRecord>,
+    /// The batch of statistics that the leader has last written. Absent in the same cases as `lease`.
+    #[prost(message, optional, tag = "3")]
+    pub stats: ::core::option::Option<StatsRecord>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StoredKey {
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    /// The store's revision at which the key was last written.
+    #[prost(int64, tag = "2")]
+    pub mod_revision: i64,
+    #[prost(uint64, tag = "3")]
+    pub value_bytes: u64,
+    /// The reason why a lease record or a batch of statistics cannot be decoded. Otherwise empty.
+    #[prost(string, tag = "4")]
+    pub error: ::prost::alloc::string::String,
+}
 /// Generated client implementations.
 pub mod overview_client {
     #![allow(
@@ -10215,6 +10250,31 @@ pub mod overview_client {
                 .insert(GrpcMethod::new("metasrv.v1.Overview", "ListHotRegions"));
             self.inner.unary(req, path, codec).await
         }
+        /// Reads the records of one node from the metadata store. Served by any replica.
+        pub async fn read_node_records(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadNodeRecordsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadNodeRecordsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.Overview/ReadNodeRecords",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("metasrv.v1.Overview", "ReadNodeRecords"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -10267,6 +10327,16 @@ pub mod overview_server {
             tonic::Status,
         > {
             Err(tonic::Status::unimplemented("Overview::list_hot_regions is not implemented"))
+        }
+        /// Reads the records of one node from the metadata store. Served by any replica.
+        async fn read_node_records(
+            &self,
+            request: tonic::Request<super::ReadNodeRecordsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadNodeRecordsResponse>,
+            tonic::Status,
+        > {
+            Err(tonic::Status::unimplemented("Overview::read_node_records is not implemented"))
         }
     }
     #[derive(Debug)]
@@ -10511,6 +10581,51 @@ pub mod overview_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListHotRegionsSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/metasrv.v1.Overview/ReadNodeRecords" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadNodeRecordsSvc<T: Overview>(pub Arc<T>);
+                    impl<
+                        T: Overview,
+                    > tonic::server::UnaryService<super::ReadNodeRecordsRequest>
+                    for ReadNodeRecordsSvc<T> {
+                        type Response = super::ReadNodeRecordsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadNodeRecordsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Overview>::read_node_records(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadNodeRecordsSvc(inner);
                         let codec = crate::codec::QuietCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

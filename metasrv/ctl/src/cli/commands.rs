@@ -122,9 +122,9 @@ pub enum LeaderCommand {
 pub enum NodeCommand {
     /// List every node, with its state and its number of regions
     List(WatchArg),
-    /// Show one datanode, its five busiest regions, and how soon metasrv would notice if it crashed
+    /// Show one node, its five busiest regions, how soon metasrv would notice its crash, and its stored records
     Show {
-        /// The datanode to show.
+        /// The datanode or frontend to show.
         #[command(flatten)]
         which: NodeArg,
         /// Whether to keep printing changes.

@@ -4,10 +4,13 @@
 
 pub mod drain;
 pub mod lifecycle;
+mod stored;
+
+use std::time::Duration;
 
 use metasrv_base::format::unknown_id;
 use metasrv_client::NodeList;
-use metasrv_proto::admin::{ListHotRegionsRequest, Node};
+use metasrv_proto::admin::{ListHotRegionsRequest, Node, ReadNodeRecordsRequest};
 use metasrv_report::hot_keys::HotRegionRow;
 use metasrv_report::node::{NodeRow, describe_port_probe};
 use metasrv_report::text::cell;
@@ -18,17 +21,25 @@ use crate::exit::{Exit, Failure};
 use crate::output::{render_list, render_pairs, render_table, render_value, row_details};
 use crate::session::Session;
 use crate::standby_fallback;
+use stored::StoredNode;
 
 /// Number of regions in the list of a datanode's busiest.
 const BUSIEST_REGIONS: u32 = 5;
 
-/// The output of `metactl node show`: a datanode and its busiest regions.
+/// Time limit for reading the stored records, so that the page appears during an outage of etcd.
+const STORE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The output of `metactl node show`: a node, its busiest regions, and its records in the metadata store.
 #[derive(Serialize)]
 struct NodePage {
     #[serde(flatten)]
     node: NodeRow,
     /// The datanode's five busiest regions, busiest first. Null if no leader responded with the list.
     hot_regions: Option<Vec<HotRegionRow>>,
+    /// What the metadata store holds for the node. Null if it could not be read.
+    stored: Option<StoredNode>,
+    /// The reason why `stored` is null. Otherwise null.
+    stored_error: Option<String>,
 }
 
 impl NodePage {
@@ -47,6 +58,8 @@ impl NodePage {
             page.push_str("\nBusiest regions:\n");
             page.push_str(&render_table(regions, format, now_ms));
         }
+        page.extend(self.stored.as_ref().map(|stored| stored.render(format, now_ms)));
+        page.extend(self.stored_error.as_ref().map(|why| format!("\nStored keys: {}\n", cell(why))));
         page
     }
 }
@@ -59,16 +72,25 @@ pub async fn list(session: &Session) -> Result<String, Failure> {
     render_list(&rows, session.format)
 }
 
-/// Renders the details of one datanode.
+/// Renders the details of one node.
 pub async fn show(session: &Session, which: NodeArg) -> Result<String, Failure> {
     let list = standby_fallback::nodes(session).await?;
     let node = find(&list, which).ok_or_else(|| datanode_not_found(which, &list.nodes))?;
-    let hot_regions = if list.follower.is_none() { busiest_regions(session, which).await } else { None };
-    render_value(
-        &NodePage { node, hot_regions },
-        |page, now| page.render(session.format, now),
-        session.format,
-    )
+    let hot_regions = async {
+        let has_list = list.follower.is_none() && node.role == "datanode";
+        if has_list { busiest_regions(session, which).await } else { None }
+    };
+    let request =
+        ReadNodeRecordsRequest { role: node.role.clone(), cluster_id: which.cluster, node_id: which.node };
+    let overview = session.client.overview().with_deadline(STORE_TIMEOUT.min(session.time_left() / 2));
+    let (hot_regions, stored) = tokio::join!(hot_regions, overview.node_records(request));
+    let page = NodePage {
+        node: NodeRow::from_node(node.clone(), list.follower),
+        hot_regions,
+        stored_error: stored.as_ref().err().map(ToString::to_string),
+        stored: stored.ok().map(StoredNode::from),
+    };
+    render_value(&page, |page, now| page.render(session.format, now), session.format)
 }
 
 /// Fetches a datanode's busiest regions. Returns `None` after an error, because the page is useful without them.
@@ -84,11 +106,11 @@ async fn busiest_regions(session: &Session, which: NodeArg) -> Option<Vec<HotReg
     Some(regions.into_iter().map(HotRegionRow::from).collect())
 }
 
-fn find(list: &NodeList, which: NodeArg) -> Option<NodeRow> {
-    let is_it = |node: &&Node| {
-        node.role == "datanode" && (node.node_id, node.cluster_id) == (which.node, which.cluster)
-    };
-    list.nodes.iter().find(is_it).map(|node| NodeRow::from_node(node.clone(), list.follower))
+/// Returns the datanode with this id, or else the frontend or flownode.
+fn find(list: &NodeList, which: NodeArg) -> Option<&Node> {
+    let named =
+        list.nodes.iter().filter(|node| (node.node_id, node.cluster_id) == (which.node, which.cluster));
+    named.min_by_key(|node| node.role != "datanode")
 }
 
 /// Returns the failure for a datanode that is not among `nodes`, and names those that are.
@@ -148,7 +170,10 @@ mod tests {
         let nodes =
             || vec![node("frontend", 0, "f:1"), node("datanode", 1, "b:1"), node("datanode", 0, "a:1")];
         let list = |follower| NodeList { nodes: nodes(), term: 1, follower };
-        let found = |cluster, follower| find(&list(follower), NodeArg { node: 3, cluster });
+        let found = |cluster, follower| {
+            find(&list(follower), NodeArg { node: 3, cluster })
+                .map(|node| NodeRow::from_node(node.clone(), follower))
+        };
         assert_eq!(found(0, None).map(|node| node.addr), Some("a:1".to_owned()));
         assert_eq!(found(1, None).map(|node| node.addr), Some("b:1".to_owned()));
         assert!(found(2, None).is_none());
@@ -206,8 +231,13 @@ mod tests {
             port_probe: "proxied".to_owned(),
             ..Node::default()
         };
-        let page = NodePage { node: NodeRow::from_node(node, None), hot_regions: None }
-            .render(Format::Table, 61_000);
+        let page = NodePage {
+            node: NodeRow::from_node(node, None),
+            hot_regions: None,
+            stored: None,
+            stored_error: None,
+        }
+        .render(Format::Table, 61_000);
         let words = page.split_whitespace().collect::<Vec<_>>().join(" ");
         for part in ["READS/S 70 WRITES/S 30", "STARTED 1m ago", "PORT PROBE proxied. The port stayed open"] {
             assert!(words.contains(part), "{part} is missing:\n{page}");

@@ -13,6 +13,7 @@ mod inspection;
 mod intake;
 mod keyspaces;
 mod listener;
+mod node_records;
 mod nodes;
 mod operations;
 mod overview;
@@ -115,7 +116,7 @@ where
         store_wrapper: lens,
     } = environment;
     let peers = PeerConnector::new(dialer.secured(secure.peers.clone()));
-    let group = HeartbeatHandlerGroup::standard();
+    let group = HeartbeatHandlerGroup::standard().with_embedded(&process.handlers);
     let (mailbox, pushers) = (Arc::clone(group.mailbox()), Arc::clone(group.pushers()));
     let suffers = faults.clone().unwrap_or_default();
     let mut parts = ReplicaParts::new(config, (clock, metrics), peers, mailbox, (suffers, process.asked));

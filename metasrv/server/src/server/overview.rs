@@ -16,8 +16,8 @@ use metasrv_core::id::{ClusterId, NodeId, NodeKey};
 use metasrv_proto::admin::overview_server::Overview;
 use metasrv_proto::admin::{
     EtcdState, FindRegionsRequest, FindRegionsResponse, GetStatusRequest, ListBusiestRegionsRequest,
-    ListBusiestRegionsResponse, ListHotRegionsRequest, ListHotRegionsResponse, StatsRecord,
-    WatchOverviewRequest, WatchOverviewResponse,
+    ListBusiestRegionsResponse, ListHotRegionsRequest, ListHotRegionsResponse, ReadNodeRecordsRequest,
+    ReadNodeRecordsResponse, StatsRecord, WatchOverviewRequest, WatchOverviewResponse,
 };
 use metasrv_store::schema::keys::Keys;
 use metasrv_store::schema::record;
@@ -29,7 +29,7 @@ use tonic::{Request, Response, Status};
 use super::admin::AdminService;
 use super::fleet::FleetSampler;
 use super::shutdown::wait_for;
-use super::{grpc_status, regions};
+use super::{grpc_status, node_records, regions};
 use crate::heartbeat::service::ReplicaState;
 
 /// Interval between overview snapshots. It doubles in an overload, which stays within the timeout of readers.
@@ -227,5 +227,13 @@ impl Overview for OverviewService {
         request: Request<ListHotRegionsRequest>,
     ) -> Result<Response<ListHotRegionsResponse>, Status> {
         grpc_status::count_and_respond(&self.shared, "list_hot_regions", self.hot(request.into_inner()).await)
+    }
+
+    async fn read_node_records(
+        &self,
+        request: Request<ReadNodeRecordsRequest>,
+    ) -> Result<Response<ReadNodeRecordsResponse>, Status> {
+        let result = node_records::read(self.store.as_ref(), &self.keys, request.into_inner()).await;
+        grpc_status::count_and_respond(&self.shared, "read_node_records", result)
     }
 }
