@@ -72,13 +72,14 @@ impl Certificates {
         ]
     }
 
-    /// Returns a client TLS configuration with the admin certificate.
+    /// Returns a client TLS configuration with the certificate called `name`.
     ///
     /// # Errors
     /// Fails if the certificate files cannot be read.
-    pub fn client(&self) -> Result<ClientTls, String> {
+    pub fn client(&self, name: &str) -> Result<ClientTls, String> {
         let path = |file: &str| self.directory.join(file);
-        let own = OwnCertificate { certificate: path("admin.pem"), key: path("admin.key") };
+        let own =
+            OwnCertificate { certificate: path(&format!("{name}.pem")), key: path(&format!("{name}.key")) };
         ClientTls::new(TlsFiles { ca: path("ca.pem"), own: Some(own) }).map_err(|error| error.to_string())
     }
 }

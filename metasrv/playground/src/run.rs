@@ -138,6 +138,7 @@ async fn run_cluster(
     let buttons = Some(page.console_handle(asked_sender.clone()));
     let (link, serving) = console::bind_loopback(replicas, "playground".to_owned(), buttons).await?;
     tasks.spawn(serving);
+    let frontend = writer::register(cluster.metasrv_addrs(), certificates.as_ref(), &link)?;
     let datanodes = usize::from(size.datanodes);
     let (tally, (tell, told)) = (watching::Sender::default(), mpsc::channel(QUEUE_CAPACITY));
     let why_no_etcd = programs.etcd.is_none().then_some(match options.store {
@@ -187,6 +188,7 @@ async fn run_cluster(
         playground.output.print_line(line);
     }
     let ended = playground.run_loop(seen, asked, tour, signals).await;
+    frontend.stop().await;
     playground.shut_down(signals).await;
     // Close the control socket only after all children have exited. Otherwise another process could treat
     // this playground's directory as stale and remove it.

@@ -131,7 +131,7 @@ impl Observation {
 /// Fails if an address is invalid or the certificates cannot be read.
 pub fn client(addrs: Vec<String>, certificates: Option<&Certificates>) -> Result<MetaClient, String> {
     let mut config = MetaClientConfig::new(addrs, Role::Frontend, 0);
-    config.tls = certificates.map(Certificates::client).transpose()?;
+    config.tls = certificates.map(|it| it.client("admin")).transpose()?;
     config.timeouts.ask = STATUS_TIMEOUT;
     config.timeouts.connect = STATUS_TIMEOUT;
     config.trace = TraceSource::default().with_actor("playground");

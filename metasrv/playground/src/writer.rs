@@ -11,15 +11,17 @@ use std::time::Duration;
 use dashmap::DashMap;
 use futures_util::future::join_all;
 use metasrv_base::peer::PeerConnector;
-use metasrv_client::{MetaClient, Route, Router};
+use metasrv_client::{FrontendOptions, FrontendTask, MetaClient, MetaClientConfig, Route, Router};
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{GetRequest, PutRequest};
+use metasrv_proto::meta::Role;
 use metasrv_tls::Dialer;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use super::certificates::Certificates;
 use super::watch::KEYSPACE;
 
 /// Number of concurrent write workers. Each has one request in flight.
@@ -85,6 +87,24 @@ impl fmt::Display for WriterStats {
             longest_gap.as_millis()
         )
     }
+}
+
+/// Registers the writer as a frontend, so that `metactl node list` shows it. Its address is that of the console at `link`,
+/// which is the only service of this process.
+///
+/// # Errors
+/// Fails if an address is invalid or the certificates cannot be read.
+pub fn register(
+    replicas: Vec<String>,
+    certificates: Option<&Certificates>,
+    link: &str,
+) -> Result<FrontendTask, String> {
+    let mut config = MetaClientConfig::new(replicas, Role::Frontend, 0);
+    config.tls = certificates.map(|it| it.client("frontend")).transpose()?;
+    let client = MetaClient::try_new(config).map_err(|error| error.to_string())?;
+    let mut options = FrontendOptions::new(link.split('/').nth(2).unwrap_or_default());
+    env!("CARGO_PKG_VERSION").clone_into(&mut options.info.version);
+    FrontendTask::start(client, options).map_err(|error| error.to_string())
 }
 
 /// The requests that the writer sends.
