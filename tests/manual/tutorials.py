@@ -40,7 +40,14 @@ from typing import Any
 
 from pages import ROOT, Block, Step, first_missing_line, read_blocks
 
-PAGES = ["README.md", "docs/start/first-cluster.md", "docs/start/first-service.md", "docs/operate/load.md"]
+PAGES = [
+    "README.md",
+    "docs/start/first-cluster.md",
+    "docs/start/first-service.md",
+    "docs/operate/load.md",
+    "docs/design/heartbeat.md",
+    "examples/heartbeat-handler/README.md",
+]
 OPTIONS = {"terminal", "exact", "skip", "binaries"}
 
 # Seconds that one command, or one condition, may take. The playground allows itself 90 s to start.

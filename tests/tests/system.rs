@@ -39,6 +39,7 @@ mod fencing;
 mod floors;
 mod followers;
 mod handover;
+mod heartbeat_mechanism;
 mod helm;
 mod help;
 mod hot_keys;
