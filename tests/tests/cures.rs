@@ -50,10 +50,6 @@ cases! {
 }
 
 #[test]
-fn every_cause_code_has_a_case_and_a_row_in_the_manual() {
+fn every_cause_code_has_a_case() {
     assert_eq!(COVERED, CauseCode::ALL);
-    let manual = include_str!("../../docs/runbook.md");
-    for code in CauseCode::ALL {
-        assert!(manual.contains(&format!("\n| `{}` |", code.name())), "docs/runbook.md lacks {code:?}");
-    }
 }

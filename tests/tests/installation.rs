@@ -84,9 +84,7 @@ async fn an_emptied_etcd_is_no_new_installation() {
     unhealthy(&cluster, &["installation_missing", "other_installation", "datanode-1"], &[leader]).await;
     let refused = cluster.replicas[leader].metric("metasrv_heartbeat_refused_total").await.unwrap();
     assert!(refused >= 1.0, "{refused}");
-    metactl::on(&cluster, "region create --count 1")
-        .await
-        .fails(5, &["snapshot restore", "--new-installation"]);
+    metactl::on(&cluster, "region create --count 1").await.fails(5, &["snapshot restore", "#give-up-data"]);
 
     for index in 0..2 {
         cluster.replicas[index].terminate(LONG).await;

@@ -137,7 +137,7 @@ async fn a_restore_holds_keys_whose_region_is_missing() {
 
     restore(&mut cluster).await;
     let status = reports(&cluster, "restore_held").await;
-    assert!(status.code == 10 && status.data.contains("metactl snapshot confirm"), "{status:?}");
+    assert!(status.code == 10 && status.data.contains("#give-up-data"), "{status:?}");
     assert_eq!(get(&cluster, "ann").await.as_deref(), Some("new"));
     let listed = run(&cluster, "snapshot confirm --dry-run").await;
     assert!(listed.data.contains("the keys from m on in keyspace names"), "{listed:?}");

@@ -56,7 +56,7 @@ async fn waits(cluster: &Cluster, region: u64) {
     })
     .await;
     let why = on(cluster, &format!("why region {region}")).await;
-    assert!(why.data.contains("storage") && why.data.contains("accept-loss"), "{why:?}");
+    assert!(why.data.contains("storage") && why.data.contains("#give-up-data"), "{why:?}");
 }
 
 #[tokio::test]

@@ -48,7 +48,7 @@ pub enum Error {
     /// Objects that the region needs are missing or damaged.
     #[error(
         "data of region {region} is missing or damaged: {why}. Restore the objects from a backup. To \
-         continue without the lost data, run: metactl region accept-loss {region} --reason 'objects lost'"
+         continue without the lost data, see docs/runbook.md#give-up-data"
     )]
     Missing {
         /// Id of the damaged region.

@@ -37,8 +37,7 @@ pub enum KeyValueError {
     /// The region has had a leader before, and some of its data is missing or damaged.
     #[error(
         "files of region {region} are missing or damaged: {why}. Restore {folder} from a backup, and the \
-         region reopens automatically. To continue without the lost data, run: metactl region accept-loss \
-         {region} --reason 'files lost'"
+         region reopens automatically. To continue without the lost data, see docs/runbook.md#give-up-data"
     )]
     Missing {
         /// Id of the damaged region.
@@ -52,7 +51,7 @@ pub enum KeyValueError {
     #[error(
         "region {region} takes over keys of region {from}, whose files are missing or damaged: {why}. \
          Restore {folder} from a backup, and the region reopens automatically. To continue without the \
-         lost data, run: metactl region accept-loss {region} --reason 'files lost'"
+         lost data, see docs/runbook.md#give-up-data"
     )]
     SourceMissing {
         /// Id of the region that takes over the keys.

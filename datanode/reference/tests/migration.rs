@@ -304,7 +304,7 @@ async fn a_region_whose_files_vanish_is_given_up_and_not_begun_anew() {
     assert_eq!(node.put("later").await.unwrap_err().code(), Code::FailedPrecondition);
 
     let missing = node.instruct(open(target(6))).await;
-    assert!(missing.error.contains("metactl region accept-loss 3"), "{missing:?}");
+    assert!(missing.error.contains("files of region 3 are missing"), "{missing:?}");
     node.instruct_ok(open(RegionTarget { loss_accepted: true, ..target(7) })).await;
     node.leads(7).await;
     assert_eq!(node.get("first").await, None);

@@ -39,8 +39,8 @@ pub(super) fn check_range(name: &str, declared: Option<KeyspaceKind>, range: &Ke
     let actual = if range.hashed { KeyspaceKind::Hash } else { KeyspaceKind::Range };
     let Some(declared) = declared.filter(|declared| *declared != actual) else { return Ok(()) };
     Err(Error::Failed(format!(
-        "keyspace {name} was created with {}, but this service needs {flag}. Run `metactl keyspace drop {name}`, \
-         and then `metactl keyspace create {name} {flag} --wait`",
+        "keyspace {name} was created with {}, but this service needs {flag}. Use another keyspace, or give up \
+         this one (docs/runbook.md#give-up-data) and run `metactl keyspace create {name} {flag} --wait`",
         actual.flag(),
         flag = declared.flag()
     )))

@@ -215,8 +215,8 @@ impl<S: State> Log<S> {
         }
         let folder = self.folder.display();
         let why = format!(
-            "log entries are missing from {folder}. Restore them, or move the folder away and run `metactl \
-             region accept-loss`"
+            "log entries are missing from {folder}. Restore them, or move the folder away and give up the data \
+             (docs/runbook.md#give-up-data)"
         );
         Err(io::Error::other(why).into())
     }

@@ -106,7 +106,7 @@ async fn missing_data_is_never_served_as_an_empty_region() -> Outcome {
     std::fs::remove_file(folder.join("2"))?;
     assert!(open(4, false).await.unwrap_err().message.contains("log entries are missing"));
     std::fs::remove_dir_all(&folder)?;
-    assert!(open(4, false).await.unwrap_err().message.contains("accept-loss"));
+    assert!(open(4, false).await.unwrap_err().message.contains("#give-up-data"));
     open(4, true).await?;
     open(5, false).await?;
 

@@ -10,6 +10,7 @@ pub mod conditions;
 pub mod config;
 pub mod durable;
 pub mod event_kind;
+pub mod fault_table;
 pub mod faults;
 pub mod format;
 pub mod http;

@@ -8,24 +8,13 @@
 //! | otherwise | that of the first cause that does not end by itself, or else of the first cause |
 
 use metasrv_base::conditions;
+use metasrv_base::fault_table::CAUSES;
 use metasrv_core::health_verdict::CauseCode;
 use metasrv_proto::admin::Condition;
 use serde::Serialize;
 
 use super::text::non_empty;
 use super::verdict::CauseRow;
-
-/// The causes that keep regions from failing over, in the order in which their commands must run. Targets are
-/// prepared before failovers resume.
-const OBSTACLES: [CauseCode; 7] = [
-    CauseCode::EtcdFull,
-    CauseCode::NoTarget,
-    CauseCode::Maintenance,
-    CauseCode::FailoverPaused,
-    CauseCode::TooManySilent,
-    CauseCode::StorageDown,
-    CauseCode::EvacuationHeld,
-];
 
 /// The action that ends a fault. The JSON field names are stable.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -81,7 +70,8 @@ pub fn choose(causes: &[CauseRow]) -> Option<Cure> {
     if let Some(cause) = with_code(CauseCode::EtcdSilent).next().or(dead_end) {
         return Some(cause.into());
     }
-    let obstacles = OBSTACLES.into_iter().flat_map(with_code).filter(|cause| cause.command.is_some());
+    let holding = CAUSES.iter().filter(|entry| entry.effects.holds_regions).map(|entry| entry.code);
+    let obstacles = holding.flat_map(with_code).filter(|cause| cause.command.is_some());
     chain(obstacles.map(Cure::from)).or_else(|| {
         let needs_action = |cause: &&CauseRow| !cause.ends_by_itself();
         causes.iter().find(needs_action).or(causes.first()).map(Cure::from)

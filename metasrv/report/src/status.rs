@@ -195,7 +195,7 @@ impl Overview {
         for (replica, condition) in survey.conditions() {
             let line = describe_condition(replica, condition);
             let is_warning = condition.severity == "warning";
-            if is_warning && !verdict::is_explained_by(condition, &assessed.causes) {
+            if is_warning && verdict::explanation(condition, &assessed.causes).is_none() {
                 independent_warnings.push(line.clone());
             }
             (if is_warning { &mut warnings } else { &mut problems }).push(line);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use metasrv_base::conditions::Kind;
+use metasrv_base::fault_table::{Effects, Kind};
 use metasrv_proto::admin::{
     Condition, FollowerView, GetStatusResponse, ListMembersResponse, Member, MissingMember,
 };
@@ -14,10 +14,6 @@ pub const MAX_ELECTION_TIME: Duration = Duration::from_secs(6);
 /// Age at which a standby's information about the leader no longer describes the present. Standbys read the
 /// election twice a second.
 pub const STALE_AFTER_MS: u64 = 3_000;
-
-/// The conditions that cause other conditions, most fundamental first.
-const ROOT_CONDITIONS: [Kind; 4] =
-    [Kind::EtcdClusterMismatch, Kind::StoreRefuses, Kind::StoreFailed, Kind::InstallationMissing];
 
 /// The result of querying every replica for its status.
 pub struct Survey {
@@ -173,8 +169,7 @@ impl Survey {
             }
         }
         found.sort_by_key(|(_, condition)| {
-            let root = ROOT_CONDITIONS.iter().position(|kind| kind.name() == condition.name);
-            (condition.severity == "warning", root.unwrap_or(ROOT_CONDITIONS.len()))
+            (condition.severity == "warning", Effects::of_finding(&condition.name).rank)
         });
         found
     }

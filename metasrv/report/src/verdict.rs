@@ -1,9 +1,9 @@
 //! Derives the cluster's health verdict and its causes from the replicas' statuses. Shared by `metactl
 //! status`, `wait` and `doctor`.
 
-use metasrv_base::conditions::Kind;
+use metasrv_base::fault_table::CauseEntry;
 use metasrv_base::format::{format_count, format_list};
-use metasrv_core::health_verdict::{CauseCode, Verdict};
+use metasrv_core::health_verdict::Verdict;
 use metasrv_proto::admin::{Assessment, Cause, Condition, GetStatusResponse};
 use serde::Serialize;
 
@@ -135,39 +135,14 @@ pub fn is_etcd_cause(cause: &Cause) -> bool {
     cause.code.starts_with("etcd_")
 }
 
-/// Returns whether one of `causes` already reports the fault that raised `condition`. The leader reports a
-/// datanode that cannot write in both ways: as a condition, and as a cause while it has regions. The leader
-/// raises no condition for a datanode whose storage is down, so `storage_down` explains no other kind.
-pub fn is_explained_by(condition: &Condition, causes: &[Cause]) -> bool {
-    let codes: &[CauseCode] = match condition_kind(condition) {
-        Some(Kind::StorageDown) => &[CauseCode::StorageDown],
-        Some(Kind::PortUnreachable) => &[CauseCode::PortUnreachable],
-        Some(Kind::NodeImpaired) => {
-            &[CauseCode::PortUnreachable, CauseCode::NodeImpaired, CauseCode::RequestsFail]
-        }
-        Some(Kind::RequestsFail) => {
-            &[CauseCode::NodeImpaired, CauseCode::WritesStuck, CauseCode::RequestsFail]
-        }
-        Some(Kind::RegionQuarantined) => {
-            return causes.iter().any(|it| it.code == CauseCode::Quarantined.name());
-        }
-        Some(Kind::LeaderOverloaded) => {
-            return causes.iter().any(|it| it.code == CauseCode::LeaderOverloaded.name());
-        }
-        Some(Kind::WritesStuck) => &[CauseCode::NodeImpaired, CauseCode::WritesStuck],
-        _ => return false,
-    };
-    let node_id = subject_node_id(&condition.subject);
-    let has_same_subject = |cause: &Cause| {
-        cause.code == CauseCode::StorageDown.name()
-            || node_id.is_some_and(|id| affected_nodes(cause).contains(&id))
-    };
-    causes.iter().any(|cause| codes.iter().any(|code| code.name() == cause.code) && has_same_subject(cause))
-}
-
-/// Returns the kind of a condition, or `None` for a kind of a newer version.
-pub(crate) fn condition_kind(condition: &Condition) -> Option<Kind> {
-    Kind::ALL.iter().copied().find(|kind| kind.name() == condition.name)
+/// Returns the cause that already reports the fault of `condition`, if there is one.
+pub fn explanation<'a>(condition: &Condition, causes: &'a [Cause]) -> Option<&'a Cause> {
+    let (name, node_id) = (condition.name.as_str(), subject_node_id(&condition.subject));
+    causes.iter().find(|cause| {
+        let effects = CauseEntry::named(&cause.code).effects;
+        let has_same_node = || node_id.is_some_and(|id| affected_nodes(cause).contains(&id));
+        effects.explains.contains(&name) || (effects.explains_on_node.contains(&name) && has_same_node())
+    })
 }
 
 /// Returns the node id in a condition's subject, which is `datanode-3`, or `datanode-7/3` in cluster 7.

@@ -98,8 +98,8 @@ pub enum InstallationState {
 /// Error for a store that lacks the expected installation, for example because etcd was wiped.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "{}. Run `metactl recover`, or stop all replicas and run `metactl snapshot restore FILE`, or start one \
-     replica with --new-installation to start over",
+    "{}. Run `metactl recover`, or stop all replicas and run `metactl snapshot restore FILE`. To start over \
+     instead, see docs/runbook.md#give-up-data",
     self.describe()
 )]
 pub struct MissingInstallation {

@@ -65,16 +65,52 @@ async fn the_loss_of_a_storage_is_accepted() {
     cluster.create_regions(2, Some(2)).await;
     recovers(&cluster).await;
     kill(&mut cluster, 2);
-    let accept = "metactl region accept-loss 1 2 --reason storage-lost";
-    let phrases = ["DO Start datanode 2 again", "If the storage is lost for good", accept];
+    let link = "docs/runbook.md#give-up-data";
+    let phrases = ["DO Start datanode 2 again", "If the storage is lost", link];
     diagnose(&cluster, CauseCode::NoTarget, &phrases).await.offers_no_command();
 
     std::fs::remove_dir_all(cluster.directory().join("datanode-2")).unwrap();
     cluster.start_datanode(2);
-    let phrases = ["datanode 2 cannot open region 1", accept];
-    diagnose(&cluster, CauseCode::NoTarget, &phrases).await.offers_no_command();
-    assert_eq!(metasrv_tests::metactl::on(&cluster, accept.trim_start_matches("metactl ")).await.code, 0);
+    let phrases = ["datanode 2 cannot open region 1", link];
+    let screen = diagnose(&cluster, CauseCode::NoTarget, &phrases).await;
+    screen.offers_no_command();
+    assert!(!screen.shows(&["accept-loss"]), "{screen}");
+    shell(&cluster, "metactl region accept-loss 1 2 --reason storage-lost").await;
     recovers(&cluster).await;
+}
+
+/// Goal: after a reboot with a late storage, `status` quotes the error, and nothing suggests a loss. Method: a file
+/// takes the place of the storage's parent directory, first after a clean stop and then after a kill.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_datanode_that_cannot_start_is_quoted() {
+    let mut cluster = quick().datanodes(1).start().await;
+    let mount = cluster.directory().join("mount");
+    let storage = format!("file://{}/bucket", mount.display());
+    let late = Datanode { bucket: vec![("DATANODE_STORAGE".to_owned(), storage)], ..datanode(&cluster, 2) };
+    start_datanode(&mut cluster, late, &["--supervised"]);
+    cluster.connected(&[1, 2]).await;
+    cluster.create_regions(2, Some(2)).await;
+    for is_clean in [true, false] {
+        recovers(&cluster).await;
+        let process = cluster.datanode(2).process.take().unwrap();
+        match is_clean {
+            true => drop(process.terminate(LONG).await),
+            false => process.kill(),
+        }
+        std::fs::rename(&mount, mount.with_extension("away")).unwrap();
+        std::fs::write(&mount, "").unwrap();
+        let late = cluster.datanodes.pop().unwrap();
+        start_datanode(&mut cluster, late, &["--supervised"]);
+        let phrases = ["cannot start", "the directory cannot be used", "DO Fix the quoted error"];
+        let screen = diagnose(&cluster, CauseCode::NodeLost, &phrases).await;
+        screen.offers_no_command();
+        assert!(!screen.shows(&["give up"]) && !screen.shows(&["network"]), "{screen}");
+        std::fs::remove_file(&mount).unwrap();
+        std::fs::rename(mount.with_extension("away"), &mount).unwrap();
+    }
+    recovers(&cluster).await;
+    let status = shell(&cluster, "metactl status").await.data;
+    assert!(!status.contains("cannot start"), "{status}");
 }
 
 /// A TCP proxy at a datanode's advertised address.

@@ -74,7 +74,9 @@ pub async fn held_keys_are_confirmed(code: CauseCode) {
         }
     }
     restore(&mut cluster).await;
-    let phrases = ["is held after a restore", "This gives up newer writes"];
-    diagnose(&cluster, code, &phrases).await.cures_with(&cluster, "metactl snapshot confirm").await;
+    let phrases = ["is held after a restore", "docs/runbook.md#give-up-data"];
+    diagnose(&cluster, code, &phrases).await.offers_no_command();
+    shell(&cluster, "metactl snapshot confirm").await;
+    recovers(&cluster).await;
     assert_eq!(get(&cluster, "tom").await.as_deref(), Some("old"));
 }

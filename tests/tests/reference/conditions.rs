@@ -1,8 +1,37 @@
-//! Generates `docs/reference/conditions.md` from the kinds of conditions.
+//! Generates `docs/reference/conditions.md` and the runbook's table of causes from the table of faults.
 
-use metasrv_base::conditions::{Kind, Severity};
+use metasrv_base::fault_table::{Kind, Severity, Situation};
+use metasrv_tests::manifests::tools::top;
 
 use super::{check_generated, table};
+
+/// The values of the placeholders in the runbook.
+const WORDS: [(&str, &str); 11] = [
+    ("nodes", "the datanode"),
+    ("it", "it"),
+    ("its", "its"),
+    ("has", "has"),
+    ("process", "process"),
+    ("repair", "Start or repair the regions' datanode"),
+    ("where", " that can take them"),
+    ("id", "ID"),
+    ("regions", "ID"),
+    ("keyspace", "NAME"),
+    ("endpoints", "URL"),
+];
+
+/// The commands and flags that discard data without showing a plan first.
+const DISCARDING: [&str; 9] = [
+    "accept-loss",
+    "snapshot confirm",
+    "keyspace drop",
+    "region drop",
+    "storage sweep",
+    "--new-installation",
+    "--replace",
+    "--allow-gaps",
+    "--yes",
+];
 
 /// Returns the alert that fires for a condition, if any. The alert's name is its heading in the runbook.
 fn alert(kind: Kind) -> Option<&'static str> {
@@ -37,7 +66,7 @@ fn background(kind: Kind) -> &'static str {
         Kind::KeyspaceMissing | Kind::KeyspaceMisplaced => {
             "[The sidecar's keyspace](../build/sidecar.md#the-keyspace)"
         }
-        Kind::DuplicateNodeId => "[Maintenance](../operate/maintenance.md)",
+        Kind::DuplicateNodeId | Kind::StartFailed => "[Maintenance](../operate/maintenance.md)",
         Kind::DuplicateReplicaName | Kind::UnreachableAddress => "[Configuration](configuration.md)",
         Kind::ReplicaTooOld | Kind::LeaseBoundDatanodes => {
             "[Fencing mode](../design/failover.md#fencing-mode)"
@@ -71,11 +100,20 @@ fn background(kind: Kind) -> &'static str {
     }
 }
 
-/// Formats the flags and Rust paths in a remedy as code. A remedy is written for terminals, where they are plain text.
-fn as_markdown(remedy: &str) -> String {
+/// Returns the target of a word such as `(docs/runbook.md#causes).`, without `docs/`.
+fn link(word: &str) -> Option<&str> {
+    Some(word.strip_prefix("(docs/")?.split_once(')')?.0)
+}
+
+/// Formats the flags, Rust paths and links in a remedy, which is written for terminals. `docs` leads from the page to
+/// that folder.
+fn as_markdown(remedy: &str, docs: &str) -> String {
     let format_word = |word: &str| {
+        if let Some(link) = link(word) {
+            return word.replace(&format!("docs/{link}"), &format!("[how]({docs}{link})"));
+        }
         let name = word.trim_end_matches(['.', ',']);
-        let is_code = name.starts_with("--") || name.contains("::");
+        let is_code = (name.starts_with("--") && !name.contains('`')) || name.contains("::");
         if is_code { format!("`{name}`{}", &word[name.len()..]) } else { word.to_owned() }
     };
     remedy.split(' ').map(format_word).collect::<Vec<_>>().join(" ")
@@ -85,7 +123,7 @@ fn section(kind: Kind) -> String {
     let items = [
         Some(format!("**Severity:** {}", kind.severity().name())),
         Some(format!("**Log message:** `{}`", kind.title())),
-        Some(format!("**Fix:** {}", as_markdown(kind.remedy()))),
+        Some(format!("**Fix:** {}", as_markdown(kind.remedy(), "../"))),
         kind.command("keyspace NAME").map(|command| format!("**Command:** `{command}`")),
         alert(kind).map(|alert| format!("**Runbook:** [{alert}](../runbook.md#{})", alert.to_lowercase())),
         Some(format!("**Background:** {}", background(kind))),
@@ -105,4 +143,47 @@ fn the_conditions_page_matches_the_code() {
     check_generated("docs/reference/conditions.md", "overview", &overview);
     let sections: Vec<String> = kinds.into_iter().map(section).collect();
     check_generated("docs/reference/conditions.md", "conditions", &sections.join("\n"));
+}
+
+#[test]
+fn the_causes_in_the_runbook_match_the_code() {
+    let row = |it: &Situation| {
+        let command = it.command(&WORDS).map(|command| format!(" `{command}`")).unwrap_or_default();
+        let fix = as_markdown(&it.advice(&WORDS), "") + &command;
+        [format!("`{}`", it.code().name()), it.description().trim_end_matches('.').to_owned(), fix]
+    };
+    let causes = table(["Code", "Meaning", "Fix"], Situation::ALL.iter().map(row));
+    check_generated("docs/runbook.md", "causes", &causes);
+}
+
+/// Returns the advice and the command of each row.
+fn remedies() -> impl Iterator<Item = String> {
+    let of_conditions = Kind::ALL.iter().map(|it| (it.remedy().to_owned(), it.command("keyspace NAME")));
+    let of_causes = Situation::ALL.iter().map(|it| (it.advice(&WORDS), it.command(&WORDS)));
+    of_conditions
+        .chain(of_causes)
+        .map(|(advice, command)| format!("{advice} {}", command.unwrap_or_default()))
+}
+
+#[test]
+fn no_remedy_has_a_command_that_discards_data() {
+    for remedy in remedies() {
+        assert_eq!(DISCARDING.iter().find(|command| remedy.contains(*command)), None, "{remedy}");
+    }
+}
+
+#[test]
+fn each_link_in_a_remedy_leads_to_a_section() {
+    for remedy in remedies() {
+        assert_eq!(remedy.split(' ').filter_map(link).count(), remedy.matches("docs/").count(), "{remedy}");
+        for link in remedy.split(' ').filter_map(link) {
+            let (page, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let text = std::fs::read_to_string(top().join("docs").join(page)).expect(link);
+            let mut anchors = text.lines().filter_map(|line| line.strip_prefix("## "));
+            assert!(
+                anchor.is_empty() || anchors.any(|it| it.to_lowercase().replace(' ', "-") == anchor),
+                "{link}"
+            );
+        }
+    }
 }

@@ -148,7 +148,7 @@ async fn lost_objects_stop_a_region_until_the_loss_is_accepted() {
         world.delete(prefix, lost).await;
         let mut open = request(1, 2, range("", ""));
         let error = b.try_open(&open).await.expect_err(lost);
-        assert!(error.message.contains("metactl region accept-loss 1 --reason"), "{error}");
+        assert!(error.message.contains("#give-up-data"), "{error}");
         (open.epoch, open.loss_accepted) = (Epoch(3), true);
         b.try_open(&open).await.unwrap();
         assert_eq!(b.content(1).await, left, "{lost}");
@@ -182,7 +182,10 @@ async fn an_accepted_loss_keeps_all_but_the_damaged_objects() {
         };
         world.overwrite(&damaged, "damaged, but long enough for a footer").await;
         let mut open = request(1, 2, range("", ""));
-        assert!(b.try_open(&open).await.unwrap_err().message.contains("accept-loss 1"), "{damaged}");
+        assert!(
+            b.try_open(&open).await.unwrap_err().message.contains("data of region 1 is missing"),
+            "{damaged}"
+        );
         (open.epoch, open.loss_accepted) = (Epoch(3), true);
         b.try_open(&open).await.unwrap();
         assert_eq!(b.content(1).await, letters(if folder == "/wal/" { 'b'..='y' } else { 'b'..='z' }, "1"));
@@ -203,7 +206,14 @@ async fn an_accepted_loss_drops_only_a_lost_table() {
     a.crash();
     world.delete("db", &table).await;
     b.open(1, 2, "", "").await;
-    assert!(b.regions.scan(RegionId(1), b"", 0).await.unwrap_err().to_string().contains("accept-loss 1"));
+    assert!(
+        b.regions
+            .scan(RegionId(1), b"", 0)
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("data of region 1 is missing")
+    );
     let mut open = request(1, 3, range("", ""));
     open.loss_accepted = true;
     b.try_open(&open).await.unwrap();
@@ -278,7 +288,7 @@ async fn a_writer_whose_clock_was_ahead_does_not_stop_its_successor() {
 async fn a_source_without_a_record_is_a_loss() {
     let a = World::new().process().await;
     let mut open = request(2, 2, range("m", "")).with_take_over(part(1, 2, range("m", "")));
-    assert!(a.try_open(&open).await.unwrap_err().message.contains("accept-loss 2"));
+    assert!(a.try_open(&open).await.unwrap_err().message.contains("data of region 2 is missing"));
     open.loss_accepted = true;
     a.try_open(&open).await.unwrap();
 }

@@ -103,7 +103,7 @@ async fn a_split_is_checked_carried_out_and_listed() {
 
     std::fs::remove_dir_all(place.path().join("shared/2")).unwrap();
     request.epoch = Epoch(3);
-    assert!(first.open_for_writing(&request).await.unwrap_err().message.contains("accept-loss 2"));
+    assert!(first.open_for_writing(&request).await.unwrap_err().message.contains("#give-up-data"));
     request.loss_accepted = true;
     first.open_for_writing(&request).await.unwrap();
     assert_eq!(first.read(child, |store| store.get(b"z")).unwrap(), None);

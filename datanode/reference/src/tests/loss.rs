@@ -64,7 +64,7 @@ fn a_region_whose_files_are_missing_does_not_begin_anew() {
             let error = refused.unwrap_err();
             assert!(matches!(error, KeyValueError::Missing { .. }), "{number}: {error}");
             let text = error.to_string();
-            assert!(text.contains("metactl region accept-loss 7"), "{text}");
+            assert!(text.contains("region 7") && text.contains("#give-up-data"), "{text}");
             assert!(text.contains(&place.path().join("7").display().to_string()), "{text}");
         }
         assert!(files() <= before + 1, "{number}: at most a claim was made");
@@ -127,7 +127,7 @@ async fn a_storage_that_was_exchanged_is_not_used() {
     running.close(REGION).await.unwrap();
     fs::remove_dir_all(shared.join("7")).unwrap();
     let missing = running.open(REGION, OpenOptions::leader(Epoch(2))).await.unwrap_err();
-    assert!(missing.message.contains("accept-loss 7"), "{missing}");
+    assert!(missing.message.contains("files of region 7 are missing"), "{missing}");
     running.accept_loss(REGION, Epoch(3)).await.unwrap();
     assert!(
         running.open(REGION, OpenOptions::leader(Epoch(2))).await.is_err(),

@@ -254,8 +254,8 @@ impl UndoPlan {
         let mut ranges = listing.get(&source).into_iter().flat_map(|stored| &stored.stored_ranges);
         if !ranges.any(|stored| stored.range.as_ref().is_some_and(covers)) {
             return Err(ControlError::Refused(format!(
-                "the storage no longer has these keys in region {source}. Run `metactl region \
-                 accept-loss {id} --dry-run` to see which data is lost"
+                "the storage no longer has these keys in region {source}. Restore that region's files, or \
+                 give up the data of region {id} (docs/runbook.md#give-up-data)"
             )));
         }
         Ok(())

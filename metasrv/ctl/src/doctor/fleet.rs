@@ -1,11 +1,13 @@
 //! The `doctor` checks for datanodes, regions, failovers, procedures and stored metadata.
 
+use metasrv_base::fault_table::Situation;
 use metasrv_base::format::{format_count, format_list, format_named};
 use metasrv_core::health_verdict::Verdict;
 use metasrv_proto::admin::{Node, ProcedureView};
 use metasrv_report::text::format_span;
 
 use super::CheckOutcome;
+use super::CheckSeverity::{Bad, Warning};
 use super::evidence::Evidence;
 
 /// Age at which a procedure counts as stalled. A migration takes about a second, and a drain of fifty regions
@@ -42,6 +44,12 @@ fn query_failed(check: &'static str, why: &str) -> CheckOutcome {
     CheckOutcome::bad(check, format!("cannot be checked: {why}"), remedy)
 }
 
+/// Reports regions without a writer. If the leader names causes, their texts and remedies replace these.
+fn without_target(check: &'static str, what: String) -> CheckOutcome {
+    let words = [("repair", "Start the datanodes of these regions"), ("where", " with the same storage")];
+    CheckOutcome::of_situation((check, Bad), what, Situation::NoDatanode, &words)
+}
+
 fn check_regions(evidence: &Evidence) -> CheckOutcome {
     let assessed = metasrv_report::verdict::assess_cluster(&evidence.survey);
     match Verdict::named(&assessed.verdict) {
@@ -54,11 +62,7 @@ fn check_regions(evidence: &Evidence) -> CheckOutcome {
             assessed.summary,
             "No action is needed: this state is temporary.",
         ),
-        Verdict::Unhealthy => CheckOutcome::bad(
-            "regions",
-            assessed.summary,
-            "Start the datanodes of these regions, or another datanode with the same storage.",
-        ),
+        Verdict::Unhealthy => without_target("regions", assessed.summary),
     }
 }
 
@@ -73,11 +77,11 @@ fn check_nodes(evidence: &Evidence) -> CheckOutcome {
     };
     let lost_with_regions = select(&|node| node.health == "lost" && node.regions > 0);
     if !lost_with_regions.is_empty() {
-        return CheckOutcome::bad(
-            "nodes",
-            format!("regions are still routed to lost {}", name_datanodes(&lost_with_regions)),
-            "Restart the lost datanodes, or wait for their regions to fail over.",
-        );
+        let nodes = name_datanodes(&lost_with_regions);
+        let words =
+            [("nodes", nodes.as_str()), ("it", if lost_with_regions.len() == 1 { "it" } else { "them" })];
+        let what = format!("regions are still routed to lost {nodes}");
+        return CheckOutcome::of_situation(("nodes", Bad), what, Situation::Silent, &words);
     }
     let open = select(&|node| node.duty == "open" && node.health == "alive");
     if open.is_empty() && !datanodes.is_empty() {
@@ -124,23 +128,20 @@ fn check_failovers(evidence: &Evidence) -> CheckOutcome {
         let reason =
             if failover.reason.is_empty() { String::new() } else { format!(" ({})", failover.reason) };
         let what = format!("maintenance mode is on{reason}, so no region moves automatically");
-        return CheckOutcome::warning("failovers", what, "End maintenance mode when the work is done.")
-            .with_command("metactl maintenance off".to_owned());
+        return CheckOutcome::of_situation(("failovers", Warning), what, Situation::Maintenance, &[]);
     }
+    let why = &failover.why;
     match failover.verdict.as_str() {
         "proceed" => CheckOutcome::ok("failovers", "neither paused nor held"),
-        _ if failover.paused_until_ms > 0 => CheckOutcome::warning(
-            "failovers",
-            failover.why.clone(),
-            "Wait for the pause to expire, or end it now.",
-        )
-        .with_command("metactl failover resume".to_owned()),
-        _ => CheckOutcome::bad(
-            "failovers",
-            format!("held by the brake: {}", failover.why),
-            "Repair the network to the silent datanodes. If they are really down, override the brake.",
-        )
-        .with_command("metactl failover resume --for 10m".to_owned()),
+        _ if failover.paused_until_ms > 0 => {
+            CheckOutcome::of_situation(("failovers", Warning), why, Situation::Paused, &[])
+        }
+        _ => CheckOutcome::of_situation(
+            ("failovers", Bad),
+            format!("held by the brake: {why}"),
+            Situation::Braked,
+            &[],
+        ),
     }
 }
 
@@ -151,7 +152,7 @@ fn check_waiting(evidence: &Evidence) -> CheckOutcome {
     };
     match waiting.first() {
         None => CheckOutcome::ok("waiting", "no region is waiting for a failover"),
-        Some(first) => CheckOutcome::bad(
+        Some(first) => without_target(
             "waiting",
             format!(
                 "the failover of {} is pending; region {}: {}",
@@ -159,7 +160,6 @@ fn check_waiting(evidence: &Evidence) -> CheckOutcome {
                 first.region_id,
                 first.why
             ),
-            "Restart the lost datanodes, or start another datanode with the same storage.",
         ),
     }
 }

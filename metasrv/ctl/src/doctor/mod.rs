@@ -13,6 +13,7 @@ mod resilience;
 mod screen;
 
 use metasrv_base::clock::wall_clock_ms;
+use metasrv_base::fault_table::Situation;
 use metasrv_base::format::format_count;
 use metasrv_report::advice::screen_width;
 use metasrv_report::cure::Cure;
@@ -77,7 +78,7 @@ pub struct CheckOutcome {
     topic: String,
     /// The topic of the result that explains this one.
     #[serde(skip)]
-    root_topic: Option<&'static str>,
+    root_topic: Option<String>,
     /// The affected object and its problem, for results that can occur for many objects.
     #[serde(skip)]
     detail: Option<(String, String)>,
@@ -115,6 +116,17 @@ impl CheckOutcome {
         CheckOutcome { verdict: CheckSeverity::Bad, ..CheckOutcome::warning(check, what, remedy) }
     }
 
+    /// Creates a finding with the remedy that the fault table has for `situation`.
+    fn of_situation(
+        (check, verdict): (&'static str, CheckSeverity),
+        what: impl Into<String>,
+        situation: Situation,
+        words: &[(&str, &str)],
+    ) -> CheckOutcome {
+        CheckOutcome { verdict, ..CheckOutcome::bad(check, what, situation.advice(words)) }
+            .with_command(situation.command(words))
+    }
+
     /// Adds the command that carries out the remedy, if there is one.
     fn with_command(mut self, command: impl Into<Option<String>>) -> CheckOutcome {
         if let Some(mut cure) = self.cure.take() {
@@ -137,8 +149,8 @@ impl CheckOutcome {
     }
 
     /// Marks this result as a consequence of the result with this check and topic.
-    fn follow_from(&mut self, check: &'static str, topic: &'static str) {
-        (self.because_of, self.root_topic) = (Some(check), Some(topic));
+    fn follow_from(&mut self, check: &'static str, topic: &str) {
+        (self.because_of, self.root_topic) = (Some(check), Some(topic.to_owned()));
     }
 }
 
@@ -190,7 +202,7 @@ pub fn run_checks(evidence: &Evidence, now_ms: u64) -> Vec<CheckOutcome> {
             it.verdict != CheckSeverity::Bad,
             it.verdict == CheckSeverity::Ok,
             it.because_of.is_some(),
-            causes::depth(it),
+            causes::rank(it),
         )
     });
     outcomes

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use metasrv_base::conditions::{self, Kind};
+use metasrv_base::fault_table::{CauseEntry, PREFIX_REMEDY, Situation};
 use metasrv_base::format::{format_count, format_list};
 use metasrv_proto::admin::{Condition, GetStatusResponse, InspectReplicaResponse};
 use metasrv_report::survey::{describe_condition, describe_subject};
@@ -25,6 +26,9 @@ const MISSING_FAULT_MS: u64 = 60 * 60 * 1_000;
 const MAX_WRITE_BEHIND_KEYS: f64 = 10_000.0;
 /// Clock skew between replicas above which `doctor` warns. Synchronized clocks differ by a few milliseconds.
 const MAX_CLOCK_SKEW_MS: i64 = 1_000;
+
+/// The command in a remedy that `doctor` completes with the replicas' own settings.
+const RESTORE_COMMAND: &str = "metactl snapshot restore FILE";
 
 /// Evaluates all checks for replicas.
 pub fn check_replicas(evidence: &Evidence, now_ms: u64) -> Vec<CheckOutcome> {
@@ -93,8 +97,10 @@ fn check_reachability(evidence: &Evidence, now_ms: u64) -> CheckOutcome {
 
 fn check_leader(evidence: &Evidence) -> CheckOutcome {
     if let Some(differing) = evidence.survey.differing_prefixes() {
-        let remedy = "Restart the replica that has the wrong prefix with the --prefix of the others.";
-        return CheckOutcome { topic: "prefix".to_owned(), ..CheckOutcome::bad("leader", differing, remedy) };
+        return CheckOutcome {
+            topic: "prefix".to_owned(),
+            ..CheckOutcome::bad("leader", differing, PREFIX_REMEDY)
+        };
     }
     let leaders: Vec<&GetStatusResponse> =
         statuses(evidence).filter(|status| status.role == "leader").collect();
@@ -121,13 +127,14 @@ fn check_conditions(evidence: &Evidence) -> Vec<CheckOutcome> {
         return vec![CheckOutcome::ok("conditions", "no replica reports a problem")];
     }
     let causes = verdict::assess_cluster(&evidence.survey).causes;
+    let restore = format!("{RESTORE_COMMAND}{}", evidence.store_flags());
     let outcome = |(replica, condition): (&str, &Condition)| {
         let verdict =
             if condition.severity == "warning" { CheckSeverity::Warning } else { CheckSeverity::Bad };
         let outcome = CheckOutcome::bad(
             "conditions",
             describe_condition(replica, condition),
-            advise(condition, evidence),
+            conditions::advice(condition).replace(RESTORE_COMMAND, &restore),
         );
         let mut outcome = CheckOutcome {
             verdict,
@@ -135,25 +142,13 @@ fn check_conditions(evidence: &Evidence) -> Vec<CheckOutcome> {
             detail: Some((describe_subject(&condition.subject), condition.what.clone())),
             ..outcome.with_command(non_empty(condition.command.clone()))
         };
-        if verdict::is_explained_by(condition, &causes) {
-            outcome.follow_from("nodes", "nodes");
+        if let Some(cause) = verdict::explanation(condition, &causes) {
+            let check = CauseEntry::named(&cause.code).check;
+            outcome.follow_from(check, check);
         }
         outcome
     };
     found.into_iter().map(outcome).collect()
-}
-
-/// Returns a condition's remedy, with the replicas' own settings if its command needs them.
-fn advise(condition: &Condition, evidence: &Evidence) -> String {
-    if condition.name != Kind::InstallationMissing.name() {
-        return conditions::advice(condition).to_owned();
-    }
-    format!(
-        "If --etcd-endpoints or --prefix is wrong, correct it. To discard the old cluster, restart the replicas \
-         with --new-installation. If you have a snapshot FILE, stop all replicas, run `metactl snapshot restore \
-         FILE{}`, and start them again. Otherwise, rebuild the metadata from the storage: `metactl recover`",
-        evidence.store_flags()
-    )
 }
 
 fn check_standby(evidence: &Evidence) -> CheckOutcome {
@@ -277,11 +272,8 @@ fn check_space(evidence: &Evidence) -> CheckOutcome {
         format!("the store is out of space, so regions cannot be created or moved (reported by {reporters})");
     match evidence.setting("etcd-endpoints") {
         Some(endpoints) => {
-            CheckOutcome::bad("space", what, "Compact and defragment etcd, and disarm its alarm.")
-                .with_command(format!(
-                    "metactl etcd reclaim-space --etcd-endpoints {}",
-                    shell::quote(endpoints)
-                ))
+            let words = [("endpoints", &*shell::quote(endpoints))];
+            CheckOutcome::of_situation(("space", CheckSeverity::Bad), what, Situation::EtcdFull, &words)
         }
         None => CheckOutcome::bad("space", what, Kind::StoreFailed.remedy()),
     }

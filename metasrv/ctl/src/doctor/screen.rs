@@ -114,7 +114,7 @@ pub fn render_cure(outcomes: &[CheckOutcome], is_named: bool, width: usize) -> S
 fn consequences(outcomes: &[CheckOutcome], root: &CheckOutcome) -> impl Iterator<Item = String> {
     let (regions, others): (Vec<_>, Vec<_>) = outcomes
         .iter()
-        .filter(|it| it.root_topic == Some(root.topic.as_str()))
+        .filter(|it| it.root_topic.as_ref() == Some(&root.topic))
         .partition(|it| it.check == "regions");
     let names: BTreeSet<&str> = others.iter().map(|it| it.name()).collect();
     let names = Vec::from_iter(names).join(", ");

@@ -59,9 +59,7 @@ async fn a_replica_that_has_seen_an_installation_creates_no_other() {
     let installation = begin_term(&first, &known).await.expect("a new store needs nobody's word");
     let known = Candidate { store: Arc::clone(&emptied) as Arc<dyn Store>, ..known };
     let error = begin_term(&emptied, &known).await.expect_err("it was emptied").to_string();
-    for part in
-        [format!("{installation:016x}"), "snapshot restore".to_owned(), "--new-installation".to_owned()]
-    {
+    for part in [format!("{installation:016x}"), "snapshot restore".to_owned(), "#give-up-data".to_owned()] {
         assert!(error.contains(&part), "{part}: {error}");
     }
     assert_eq!(condition_kinds(&known), [Kind::InstallationMissing]);

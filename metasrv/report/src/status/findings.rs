@@ -1,9 +1,9 @@
 //! Groups the conditions that replicas report, and weighs them against the causes to choose the cure of `status`.
 
-use metasrv_base::conditions::Kind;
+use metasrv_base::fault_table::{CauseEntry, Effects, PREFIX_REMEDY};
 use metasrv_base::format::format_list;
-use metasrv_core::health_verdict::{CauseCode, Verdict};
-use metasrv_proto::admin::{Cause, Condition};
+use metasrv_core::health_verdict::Verdict;
+use metasrv_proto::admin::Cause;
 
 use crate::cure::{self, Cure};
 use crate::survey::{MAX_ELECTION_TIME, Survey, describe_condition, describe_subject};
@@ -48,10 +48,10 @@ impl Findings {
             text,
             other_subjects: Vec::new(),
             blocks_store: true,
-            cure: Cure::manual("Give all replicas the same --prefix, and restart the one that you changed."),
+            cure: Cure::manual(PREFIX_REMEDY),
         }));
         for (replica, condition) in survey.conditions() {
-            if verdict::is_explained_by(condition, causes) || repeats_cause(condition, causes) {
+            if verdict::explanation(condition, causes).is_some() {
                 continue;
             }
             let list =
@@ -62,7 +62,7 @@ impl Findings {
                     name: condition.name.clone(),
                     text: describe_condition(replica, condition),
                     other_subjects: Vec::new(),
-                    blocks_store: blocks_store(condition),
+                    blocks_store: Effects::of_finding(&condition.name).blocks_store,
                     cure: condition.into(),
                 }),
             }
@@ -72,9 +72,7 @@ impl Findings {
 
     /// Returns the one cure that `status` offers. `of_writers` is the verdict without the conditions.
     pub fn choose_cure(&self, survey: &Survey, causes: &[CauseRow], of_writers: Verdict) -> Option<Cure> {
-        let has_etcd_cause = causes.iter().any(|it| {
-            matches!(CauseCode::named(&it.code), Some(CauseCode::EtcdSilent | CauseCode::EtcdFull))
-        });
+        let has_etcd_cause = causes.iter().any(|it| CauseEntry::named(&it.code).effects.blocks_store);
         let blocker = self.problems.iter().find(|problem| problem.blocks_store);
         let comes_first = |_: &&Finding| causes.is_empty() || of_writers != Verdict::Unhealthy;
         match blocker.or(self.problems.first().filter(comes_first)) {
@@ -99,28 +97,4 @@ fn fallback(survey: &Survey) -> Cure {
             format_list(silent)
         ),
     })
-}
-
-fn blocks_store(condition: &Condition) -> bool {
-    matches!(
-        verdict::condition_kind(condition),
-        Some(
-            Kind::InstallationMissing
-                | Kind::StoreFailed
-                | Kind::StoreRefuses
-                | Kind::EtcdClusterMismatch
-                | Kind::FailoverRejected
-        )
-    )
-}
-
-/// Returns whether a bad condition describes the same fault as one of `causes`.
-fn repeats_cause(condition: &Condition, causes: &[Cause]) -> bool {
-    let codes: &[CauseCode] = match verdict::condition_kind(condition) {
-        Some(Kind::OpeningsFail) => &[CauseCode::OpenFailed],
-        Some(Kind::StorageMissing) => &[CauseCode::OpenFailed, CauseCode::NoTarget],
-        Some(Kind::RestoreHeld) => &[CauseCode::RestoreHeld],
-        _ => &[],
-    };
-    causes.iter().any(|cause| codes.iter().any(|code| code.name() == cause.code))
 }

@@ -10,9 +10,10 @@ use std::time::Duration;
 use metasrv_base::clock::{wall_clock_before, wall_clock_ms};
 use metasrv_base::conditions::{Kind, Severity};
 use metasrv_base::config::{Config, StoreConfig};
+use metasrv_base::fault_table::Situation;
 use metasrv_base::format::{format_count, format_duration};
 use metasrv_control::ActiveLeader;
-use metasrv_core::health_verdict::{CauseCode, Verdict};
+use metasrv_core::health_verdict::Verdict;
 use metasrv_core::id::Term;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{Assessment, Cause, TermRecord};
@@ -144,14 +145,10 @@ impl Assessor {
         let age = disruption.age(now);
         assessment.verdict = Verdict::Unhealthy.name().to_owned();
         assessment.summary += &format!(". The cluster has not been stable for {}", format_duration(age));
-        assessment.causes.push(Cause {
-            code: CauseCode::NotRecovered.name().to_owned(),
-            text: "the cluster has not recovered from earlier faults, so writes may still fail".to_owned(),
-            advice: "Run `metactl wait --for healthy`. If it times out, it names the remaining cause."
-                .to_owned(),
-            since_ms: wall_clock_before(age),
-            ..Cause::default()
-        });
+        let text = "the cluster has not recovered from earlier faults, so writes may still fail".to_owned();
+        assessment
+            .causes
+            .push(Cause { since_ms: wall_clock_before(age), ..Situation::NotRecovered.cause(text, &[]) });
     }
 
     /// Makes the assessment unhealthy if the lag lets leases expire. A datanode counts its lease from the time at which it
@@ -170,13 +167,8 @@ impl Assessor {
             assessment.verdict = Verdict::Unhealthy.name().to_owned();
             assessment.summary = "the leader renews leases late, so regions may have no writer".to_owned();
         }
-        let cause = Cause {
-            code: CauseCode::LeaderOverloaded.name().to_owned(),
-            text: format!("the leader is {} behind its heartbeats", format_duration(lag)),
-            advice: Kind::LeaderOverloaded.remedy().to_owned(),
-            ..Cause::default()
-        };
-        assessment.causes.insert(0, cause);
+        let text = format!("the leader is {} behind its heartbeats", format_duration(lag));
+        assessment.causes.insert(0, Situation::LeaderOverloaded.cause(text, &[]));
     }
 
     /// Raises or clears the condition of an overloaded leader. Standbys raise it too once the leader is so far behind that
@@ -256,13 +248,6 @@ impl Assessor {
 
     fn etcd_cause(&self, now: BootTime) -> Option<Cause> {
         let Assessor { endpoints, name, .. } = self;
-        let cause = |code: CauseCode, text: String, advice: String| Cause {
-            code: code.name().to_owned(),
-            text,
-            advice,
-            member: name.clone(),
-            ..Cause::default()
-        };
         if let Some(silence) = self.etcd_outage(now) {
             let failure = self.shared.view.borrow().failure.clone().unwrap_or_default();
             // The error's last part is its cause. A TLS error has several such parts.
@@ -274,22 +259,13 @@ impl Assessor {
                 "etcd does not answer at {endpoints}, and has not for {}{error}",
                 format_duration(silence)
             );
-            let advice = match at {
-                Some(_) => {
-                    "Renew or correct the certificates of etcd, or the replicas' --etcd-tls- files. `metasrv config \
-                            check` tests them. metasrv then recovers automatically."
-                }
-                None if failure.contains(LOGIN_PENDING) => {
-                    "etcd needs processor time and a majority of its members to check the password of --etcd-user. Check both \
-                     with `etcdctl endpoint health`. metasrv then recovers automatically."
-                }
-                None => {
-                    "Start the etcd members that are down, or restore the network to them, until a majority is up. \
-                         metasrv then recovers automatically."
-                }
+            let situation = match at {
+                Some(_) => Situation::EtcdCertificate,
+                None if failure.contains(LOGIN_PENDING) => Situation::EtcdLogin,
+                None => Situation::EtcdDown,
             };
-            let silent = cause(CauseCode::EtcdSilent, text, advice.to_owned());
-            return Some(Cause { since_ms: wall_clock_before(silence), ..silent });
+            let (member, since_ms) = (name.clone(), wall_clock_before(silence));
+            return Some(Cause { member, since_ms, ..situation.cause(text, &[]) });
         }
         if self.shared.election.is_none() || self.shared.metrics.store_out_of_space.get() == 0 {
             return None;
@@ -301,12 +277,8 @@ impl Assessor {
             }
             false => "",
         };
-        let advice = format!(
-            "Compact and defragment etcd, and clear its alarm. This discards the old revisions of all keys in etcd, \
-             including those of other applications.{credentials}"
-        );
-        let command = format!("metactl etcd reclaim-space --etcd-endpoints {}", quote(endpoints));
-        Some(Cause { command, ..cause(CauseCode::EtcdFull, text, advice) })
+        let words = [("credentials", credentials), ("endpoints", &quote(endpoints))];
+        Some(Cause { member: name.clone(), ..Situation::EtcdFull.cause(text, &words) })
     }
 
     /// Tracks the leader and etcd, logs outages, and records leader changes in the event log. Never returns.

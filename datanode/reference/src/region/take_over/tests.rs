@@ -238,7 +238,7 @@ fn an_accepted_loss_covers_the_source() {
         put(&shared.open(1, &request(2, 3, "m", "")).unwrap(), 3, "m", "3");
         damage(&shared);
         let error = shared.open(1, &merge(4, 4)).unwrap_err().to_string();
-        assert!(error.contains("accept-loss 1") && !error.contains("accept-loss 2"), "{error}");
+        assert!(error.starts_with("region 1 takes over") && error.contains("#give-up-data"), "{error}");
         assert_eq!(pairs(&shared.open(1, &accepted(merge(4, 5))).unwrap()), left);
         assert_eq!(pairs(&shared.open(2, &merge(4, 6)).unwrap()), left);
     }

@@ -98,7 +98,7 @@ impl Diagnosis<'_> {
         } else if let Some(fault) =
             impairment::fault(cx, (key, node), region, self.holds_exited, &self.targets, now)
         {
-            self.examine_evacuation(key, node, region, &fault.kind);
+            self.examine_evacuation(key, node, &fault.kind);
             fault
         } else {
             self.open_failure(key, node, region)
@@ -143,9 +143,16 @@ impl Diagnosis<'_> {
             ..Fault::new(
                 FaultKind::Restarting { actor: setting.actor.clone(), by, can_move },
                 key,
-                String::new(),
+                self.start_failure(key, node).unwrap_or_default(),
             )
         })
+    }
+
+    /// Describes the error with which the datanode's new processes exit, if they have reported one.
+    fn start_failure(&self, key: &NodeKey, node: &Node) -> Option<String> {
+        let error =
+            self.cx.leader.metrics().found.description(Kind::StartFailed, &key.to_string(), self.now)?;
+        Some(format!("{} cannot start: \"{error}\"", describe_node(key, node)))
     }
 
     /// Examines a datanode that sends no heartbeats.
@@ -162,7 +169,15 @@ impl Diagnosis<'_> {
         };
         let is_lost =
             matches!(leader.nodes().health(node, &leader.nodes().silence_clock(), now), Health::Lost { .. });
-        let (kind, left) = if !is_lost && node.holder.newest() != node.holder.current() {
+        let start_failure = self.start_failure(key, node);
+        let (source, absence) = match start_failure {
+            Some(_) => (Source::CannotStart, Absence::CannotStart),
+            None => (Source::Absent, Absence::of_node(node)),
+        };
+        let (kind, left) = if start_failure.is_none()
+            && !is_lost
+            && node.holder.newest() != node.holder.current()
+        {
             (FaultKind::Restarted, Some(leased_for))
         } else {
             let is_held = self.holds_apply(key, node);
@@ -171,19 +186,19 @@ impl Diagnosis<'_> {
             let can_store = leader.metrics().store_out_of_space.get() == 0
                 && !leader.metrics().found.has(Kind::FailoverRejected, "", now);
             let regions = self.in_scope(region, node.regions.keys().copied());
-            let moves = self.targets.check(cx, (key, node), regions, Source::Absent) && !is_held && can_store;
+            let moves = self.targets.check(cx, (key, node), regions, source) && !is_held && can_store;
             let waited_for =
                 if is_lost || node.is_dead() { silence } else { leader.leadership().timing().region_lease };
             let left = waited_for.saturating_sub(silence).max(leased_for);
             let sidecar_of = node.sidecar_keyspace(key);
-            (FaultKind::Absent { absence: Absence::of_node(node), moves, sidecar_of }, moves.then_some(left))
+            (FaultKind::Absent { absence, moves, sidecar_of }, moves.then_some(left))
         };
-        let fault = Fault::new(kind, key, describe_node(key, node));
+        let fault = Fault::new(kind, key, start_failure.unwrap_or_else(|| describe_node(key, node)));
         Fault { regions: node.regions.len(), lasted: Some(silence), left, ..fault }
     }
 
     /// Finds the obstacles that keep the regions on a datanode that cannot write.
-    fn examine_evacuation(&mut self, key: &NodeKey, node: &Node, region: RegionId, kind: &FaultKind) {
+    fn examine_evacuation(&mut self, key: &NodeKey, node: &Node, kind: &FaultKind) {
         let is_in_maintenance = self.cx.settings.maintenance();
         if let FaultKind::StorageDown { can_override, .. } = kind {
             // The override also ends a pause, but not maintenance mode.
@@ -195,7 +210,7 @@ impl Diagnosis<'_> {
         } else if impairment::may_leave(self.cx, key) {
             self.is_held |= self.holds_exited;
             if self.cx.impairment.stranded.contains(key) {
-                self.targets.record_stranded(self.cx, key, node, region);
+                self.targets.record_stranded(self.cx, key, node);
             }
         }
     }

@@ -4,23 +4,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_base::clock::{wall_clock_after, wall_clock_before};
+use metasrv_base::fault_table::Situation;
 use metasrv_base::format::{format_count, format_duration};
 use metasrv_core::health_verdict::CauseCode;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey};
 use metasrv_leader::{Node, ProbeState, node_arguments};
 use metasrv_proto::admin::Cause;
 
-use super::wording::{OVERRIDE_COMMAND, cause, name_nodes};
+use super::wording::name_nodes;
 
 /// Maximum number of ids in a cause's `node_ids`, which then takes at most 10 KB.
 const MAX_NODE_IDS: usize = 1_000;
 
-/// The advice for a fault that ends without an operator.
-const NO_ACTION: &str = "No action is needed: writes resume automatically.";
-
 /// The way in which a datanode stopped sending heartbeats.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Absence {
+    /// New processes of the datanode exit before their first heartbeat.
+    CannotStart,
     ShutDown,
     Exited,
     PortRefuses,
@@ -99,7 +99,7 @@ pub struct Fault {
     pub kind: FaultKind,
     pub cluster: ClusterId,
     pub nodes: Vec<NodeId>,
-    /// A description of the fault on the first datanode. For the kinds of an absent datanode, only its name.
+    /// A description of the fault on the first datanode. For an absent datanode, only its name, unless it cannot start.
     pub example: String,
     /// Number of regions on the datanodes.
     pub regions: usize,
@@ -133,14 +133,15 @@ impl Fault {
             |id: &NodeId| matches!(self.kind, FaultKind::FailingOver { .. }) && self.nodes.contains(id);
         let new: Vec<NodeId> = other.nodes.iter().copied().filter(|id| !is_known(id)).collect();
         self.nodes.extend(new);
+        if self.example.is_empty() {
+            self.example.clone_from(&other.example);
+        }
         self.regions = self.regions.saturating_add(other.regions);
         (self.lasted, self.left) = (self.lasted.min(other.lasted), self.left.max(other.left));
     }
 
     /// Converts the fault to a cause with its cure.
     pub fn into_cause(self) -> Cause {
-        let names = name_nodes(self.cluster, &self.nodes);
-        let (advice, command) = self.cure(&names);
         let node_ids: Vec<u64> = match self.kind {
             FaultKind::StorageDown { .. } | FaultKind::RestoreHeld | FaultKind::RestorePending => Vec::new(),
             _ => self.nodes.iter().take(MAX_NODE_IDS).map(|id| id.0).collect(),
@@ -155,8 +156,7 @@ impl Fault {
             } else {
                 String::new()
             },
-            command,
-            ..cause(self.code(), self.text(&names), advice)
+            ..self.with_remedy()
         }
     }
 
@@ -195,8 +195,9 @@ impl Fault {
             |what: &str| self.inflect(example, &format!("{names} {what}. For example, {example}")).to_owned();
         match &self.kind {
             FaultKind::Restarting { by, .. } => {
+                let error = if example.is_empty() { String::new() } else { format!(", but {example}") };
                 format!(
-                    "{names} {} restarting ({by}). {regions} will wait for up to {left}",
+                    "{names} {} restarting ({by}){error}. {regions} will wait for up to {left}",
                     self.inflect("is", "are")
                 )
             }
@@ -206,7 +207,10 @@ impl Fault {
                     None => "now".to_owned(),
                 };
                 let outlook = if *moves { format!(". {regions} will move {when}") } else { String::new() };
-                format!("{subject} {has} {}{outlook}", self.describe_absence(*absence))
+                match absence {
+                    Absence::CannotStart => shared("cannot start") + &outlook,
+                    _ => format!("{subject} {has} {}{outlook}", self.describe_absence(*absence)),
+                }
             }
             FaultKind::Restarted => {
                 format!(
@@ -240,7 +244,7 @@ impl Fault {
         let silent = format!("been silent for {}{lasted}", self.inflect("", "at least "));
         match absence {
             Absence::ShutDown => "shut down".to_owned(),
-            Absence::Exited => "exited".to_owned(),
+            Absence::Exited | Absence::CannotStart => "exited".to_owned(),
             Absence::PortRefuses => {
                 format!(
                     "{silent}, and {} connections",
@@ -254,93 +258,65 @@ impl Fault {
         }
     }
 
-    /// Returns the advice, and the command or an empty string.
-    fn cure(&self, names: &str) -> (String, String) {
-        let (it, its) = (self.inflect("it", "them"), self.inflect("its", "their"));
-        let stop =
-            format!("kill {its} {}, so that the regions fail over", self.inflect("process", "processes"));
-        let manual = |advice: String| (advice, String::new());
-        match (&self.kind, self.nodes.as_slice()) {
+    /// Returns the row of the fault table whose remedy applies.
+    fn situation(&self) -> Situation {
+        match self.kind {
             // Cancelling several restarts at once could engage the brake, so the command is offered for one only.
-            (FaultKind::Restarting { can_move: true, .. }, [id]) => (
-                format!("Start {names} again. If it will not return soon, let its regions fail over."),
-                format!("metactl node restarting {} --cancel", node_arguments(&NodeKey::datanode(self.cluster, *id))),
-            ),
-            (FaultKind::Absent { moves: false, sidecar_of: Some(keyspace), absence }, _) => {
-                let is_gone = matches!(absence, Absence::ShutDown | Absence::Exited);
-                let network = if is_gone { String::new() } else { format!(", or restore the network to {names}") };
-                manual(format!("Start a sidecar of keyspace {keyspace}{network}."))
-            }
-            (FaultKind::Absent { sidecar_of: Some(_), .. } | FaultKind::FailingOver { is_sidecar: true }, _) => {
-                manual(NO_ACTION.to_owned())
-            }
-            (FaultKind::Restarting { .. } | FaultKind::Absent { absence: Absence::ShutDown, moves: false, .. }, _) => {
-                manual(format!("Start {names} again."))
-            }
-            (FaultKind::Absent { moves: false, .. }, _) => {
-                manual(format!("Start {names} again, or restore the network to {it}."))
-            }
-            (FaultKind::Absent { .. } | FaultKind::FailingOver { .. }, _) => {
-                manual(format!("{NO_ACTION} To restore capacity, start {names} again."))
-            }
-            (FaultKind::Restarted | FaultKind::LacksData { moves: true }, _) => manual(NO_ACTION.to_owned()),
-            (FaultKind::LacksData { .. }, _) => manual(format!("Restart {names} with the former storage.")),
-            (FaultKind::StorageBehind, _) => (
-                "If the storage was replaced by mistake, put the newer one back. Otherwise adopt it as it is, which \
-                 gives up the writes that it lacks. The command shows its plan first."
-                    .to_owned(),
-                "metactl recover".to_owned(),
-            ),
-            (FaultKind::OpenFails, _) => manual(format!(
-                "Fix the error on {names}: check {its} log, free space and file permissions. The leader retries \
-                 automatically."
-            )),
-            (FaultKind::WritesStuck, _) => {
-                manual(format!("Check the storage and the log of {names}. If the writes stay stuck, {stop}."))
-            }
-            (FaultKind::PortUnreachable { moves: true } | FaultKind::ChecksFail { moves: true } | FaultKind::RequestsFail { moves: true }, _) => {
-                manual(format!("The regions are moving to other datanodes. To restore capacity, repair {names}."))
-            }
-            (FaultKind::RequestsFail { .. }, _) => {
-                manual(format!("Fix the quoted error. If only {names} {} it, {stop}.", self.inflect("has", "have")))
-            }
-            (FaultKind::CertificateRejected, _) => manual(format!(
-                "Replace the certificate of {names} with a current one for {its} advertised host (docs/deploy/security.md). \
-                 No restart is needed."
-            )),
-            (FaultKind::PortUnreachable { .. }, _) => manual(format!(
-                "Make {names} reachable at {its} advertised address: check the listener, proxies and firewalls. \
-                 If that is not possible, {stop}."
-            )),
-            (FaultKind::ChecksFail { .. } | FaultKind::EvacuationHeld { can_override: false, .. }, _) => {
-                manual(format!("Restore the access of {names} to the storage. If that is not possible, {stop}."))
-            }
-            (FaultKind::EvacuationHeld { .. }, _) => repair_or_override(names),
-            (FaultKind::StorageDown { can_override: true, .. }, _) => repair_or_override("the storage"),
-            (FaultKind::StorageDown { .. }, _) => {
-                manual("Repair the storage, or the network to it. Writes then resume automatically.".to_owned())
-            }
-            (FaultKind::RestoreHeld, _) => (
-                "Put the missing regions back into the storage. If they are lost, serve the older values that \
-                 remain. This gives up newer writes to the held keys."
-                    .to_owned(),
-                "metactl snapshot confirm".to_owned(),
-            ),
-            (FaultKind::RestorePending, _) => manual(
-                "Make sure that a datanode of each storage is running and can read that storage. The leader retries \
-                 automatically."
-                    .to_owned(),
-            ),
+            FaultKind::Restarting { can_move: true, .. } if self.nodes.len() == 1 => Situation::Restarting,
+            FaultKind::Absent { absence: Absence::CannotStart, .. } => Situation::CannotStart,
+            FaultKind::Absent { moves: false, sidecar_of: Some(_), .. } => Situation::StartSidecar,
+            FaultKind::Absent { sidecar_of: Some(_), .. }
+            | FaultKind::FailingOver { is_sidecar: true }
+            | FaultKind::Restarted
+            | FaultKind::LacksData { moves: true } => Situation::Resuming,
+            FaultKind::Restarting { .. }
+            | FaultKind::Absent { absence: Absence::ShutDown, moves: false, .. } => Situation::Stopped,
+            FaultKind::Absent { moves: false, .. } => Situation::Silent,
+            FaultKind::Absent { .. } | FaultKind::FailingOver { .. } => Situation::FailingOver,
+            FaultKind::LacksData { .. } => Situation::LacksData,
+            FaultKind::StorageBehind => Situation::StorageBehind,
+            FaultKind::OpenFails => Situation::OpenFails,
+            FaultKind::WritesStuck => Situation::WritesStuck,
+            FaultKind::PortUnreachable { moves: true }
+            | FaultKind::ChecksFail { moves: true }
+            | FaultKind::RequestsFail { moves: true } => Situation::Evacuating,
+            FaultKind::RequestsFail { .. } => Situation::RequestsFail,
+            FaultKind::CertificateRejected => Situation::CertificateRejected,
+            FaultKind::PortUnreachable { .. } => Situation::PortUnreachable,
+            FaultKind::ChecksFail { .. } => Situation::ChecksFail,
+            FaultKind::EvacuationHeld { can_override: false, .. } => Situation::EvacuationHeld,
+            FaultKind::EvacuationHeld { .. } => Situation::EvacuationNeedsMajority,
+            FaultKind::StorageDown { can_override: true, .. } => Situation::StoragePartlyDown,
+            FaultKind::StorageDown { .. } => Situation::StorageDown,
+            FaultKind::RestoreHeld => Situation::RestoreHeld,
+            FaultKind::RestorePending => Situation::RestorePending,
         }
     }
-}
 
-/// Returns the advice and the command for regions that only the majority guard holds.
-fn repair_or_override(faulty: &str) -> (String, String) {
-    let advice = format!(
-        "Repair {faulty} if you can. If the working datanodes can carry the load, move the regions to them."
-    );
-    (advice, OVERRIDE_COMMAND.to_owned())
+    /// Returns the cause with its text and remedy.
+    fn with_remedy(&self) -> Cause {
+        let names = name_nodes(self.cluster, &self.nodes);
+        let first = self.nodes.first().map(|id| node_arguments(&NodeKey::datanode(self.cluster, *id)));
+        let (keyspace, network) = match &self.kind {
+            FaultKind::Absent { sidecar_of: Some(keyspace), absence, .. } => {
+                let is_gone = matches!(absence, Absence::ShutDown | Absence::Exited);
+                (&**keyspace, (!is_gone).then(|| format!(", or restore the network to {names}")))
+            }
+            _ => ("", None),
+        };
+        let words = [
+            ("nodes", names.as_str()),
+            ("id", first.as_deref().unwrap_or_default()),
+            ("keyspace", keyspace),
+            ("where", network.as_deref().unwrap_or_default()),
+            ("it", self.inflect("it", "them")),
+            ("its", self.inflect("its", "their")),
+            ("has", self.inflect("has", "have")),
+            ("process", self.inflect("process", "processes")),
+        ];
+        // Several causes share some situations, such as that of regions which are about to move.
+        Cause { code: self.code().name().to_owned(), ..self.situation().cause(self.text(&names), &words) }
+    }
 }
 
 #[cfg(test)]
@@ -353,7 +329,7 @@ mod tests {
             let key = NodeKey::datanode(ClusterId(0), NodeId(7));
             Fault::new(FaultKind::FailingOver { is_sidecar }, &key, String::new()).into_cause().advice
         };
-        assert_eq!(advice(true), NO_ACTION);
+        assert_eq!(advice(true), Situation::Resuming.advice(&[]));
         assert!(advice(false).ends_with("start datanode 7 again."), "{}", advice(false));
     }
 }

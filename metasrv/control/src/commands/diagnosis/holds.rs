@@ -1,14 +1,14 @@
 //! Explains what holds failovers: maintenance mode, an operator's pause, or the brake.
 
 use metasrv_base::clock::{wall_clock_after, wall_clock_before};
+use metasrv_base::fault_table::Situation;
 use metasrv_base::format::format_duration;
 use metasrv_core::failover_brake::{BrakeDecision, PauseReason};
-use metasrv_core::health_verdict::CauseCode;
 use metasrv_core::pool::PoolKey;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::Cause;
 
-use super::wording::{OVERRIDE_COMMAND, cause, format_actor};
+use super::wording::format_actor;
 use crate::context::Context;
 
 /// Returns every cause that holds a pool's failovers, including a brake that would take over from a pause. `has_ended`
@@ -24,24 +24,19 @@ pub fn failover_holds(cx: &Context, pool: Option<&PoolKey>, has_ended: bool, now
     if setting.maintenance && pause_ends.is_some() {
         by.insert_str(0, "last change by ");
     }
-    let by_operator = |command: &str, cause| Cause {
+    let by_operator = |situation: Situation, text| Cause {
         since_ms: setting.at_ms,
         actor: setting.actor.clone(),
-        command: command.to_owned(),
-        ..cause
+        ..situation.cause(text, &[])
     };
     let mut holds = Vec::new();
     if setting.maintenance {
         let text = format!("maintenance mode is on ({by}), so no region moves automatically");
-        let advice = "If the maintenance is over, switch the mode off.";
-        holds.push(by_operator("metactl maintenance off", cause(CauseCode::Maintenance, text, advice)));
+        holds.push(by_operator(Situation::Maintenance, text));
     }
     if let Some(left) = pause_ends.map(|until| until.since(now)) {
         let text = format!("failovers are paused ({by}), {} left", format_duration(left));
-        let advice = "If the pause is no longer needed, resume failovers.";
-        let paused =
-            Cause { until_ms: wall_clock_after(left), ..cause(CauseCode::FailoverPaused, text, advice) };
-        holds.push(by_operator("metactl failover resume", paused));
+        holds.push(Cause { until_ms: wall_clock_after(left), ..by_operator(Situation::Paused, text) });
     }
     let decision = if pause_ends.is_some() {
         cx.brake_alone(pool, now)
@@ -59,25 +54,19 @@ pub fn failover_holds(cx: &Context, pool: Option<&PoolKey>, has_ended: bool, now
 }
 
 fn brake_cause(why: &PauseReason, now: BootTime) -> Cause {
-    let held = |code, advice| Cause {
-        command: OVERRIDE_COMMAND.to_owned(),
-        ..cause(code, format!("failovers are on hold: {}", why.describe(now)), advice)
-    };
-    let ending = |code, until: &BootTime| Cause {
+    let held =
+        |situation: Situation| situation.cause(format!("failovers are on hold: {}", why.describe(now)), &[]);
+    let ending = |situation, until: &BootTime| Cause {
         until_ms: wall_clock_after(until.since(now)),
-        ..held(code, "The hold ends by itself. If the silent datanodes are really down, you can end it now.")
+        ..held(situation)
     };
     match why {
         PauseReason::Stalled { until, .. } | PauseReason::Operator { until, .. } => {
-            ending(CauseCode::FailoverPaused, until)
+            ending(Situation::Stalled, until)
         }
-        PauseReason::CalmingDown { until, .. } => ending(CauseCode::TooManySilent, until),
-        PauseReason::TooManySilent { since, .. } => Cause {
-            since_ms: wall_clock_before(now.since(*since)),
-            ..held(
-                CauseCode::TooManySilent,
-                "Check the network to the silent datanodes. If they are really down, replace them, or override the brake.",
-            )
-        },
+        PauseReason::CalmingDown { until, .. } => ending(Situation::CalmingDown, until),
+        PauseReason::TooManySilent { since, .. } => {
+            Cause { since_ms: wall_clock_before(now.since(*since)), ..held(Situation::Braked) }
+        }
     }
 }

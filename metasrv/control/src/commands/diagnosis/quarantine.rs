@@ -3,14 +3,12 @@
 use std::collections::BTreeMap;
 
 use metasrv_base::clock::wall_clock_after;
+use metasrv_base::fault_table::Situation;
 use metasrv_base::format::format_named;
-use metasrv_core::health_verdict::CauseCode;
 use metasrv_core::id::RegionId;
 use metasrv_core::time::BootTime;
 use metasrv_leader::{Leader, Node, Quarantined};
 use metasrv_proto::admin::Cause;
-
-use super::wording::cause;
 
 /// Maximum number of regions in the offered command, which then takes about two lines.
 const MAX_NAMED: usize = 24;
@@ -54,17 +52,11 @@ impl QuarantinedRegions {
                 example.describe(now)
             ),
         };
-        let advice = match example.is_crash {
-            true => {
-                "Find out why the datanodes died: check their logs, and whether the region fits into their memory. Then retry."
-            }
-            false => "Fix the quoted error. Then retry.",
-        };
+        let situation = if example.is_crash { Situation::KillsDatanodes } else { Situation::FailsEverywhere };
         let ids: Vec<String> = ids.iter().map(RegionId::to_string).collect();
         Some(Cause {
             until_ms: example.retry_at.map_or(0, |at| wall_clock_after(at.since(now))),
-            command: format!("metactl region retry {}", ids.join(" ")),
-            ..cause(CauseCode::Quarantined, text, advice)
+            ..situation.cause(text, &[("regions", &ids.join(" "))])
         })
     }
 }

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use metasrv_base::format::{format_count, format_list};
+use metasrv_base::fault_table::Situation;
+use metasrv_base::format::format_list;
 use metasrv_core::health_verdict::CauseCode;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId};
 use metasrv_core::placement::{
@@ -15,7 +16,7 @@ use metasrv_leader::{Node, node_arguments};
 use metasrv_proto::admin::Cause;
 use metasrv_settings::shell::quote;
 
-use super::wording::{cause, name_nodes};
+use super::wording::name_nodes;
 use crate::context::Context;
 use crate::context::view::{self, RegionSnapshot};
 
@@ -29,13 +30,11 @@ const MAX_SCANNED_REGIONS: usize = 4_096;
 /// Maximum number of `no_target` causes. Their commands are joined into one, which must fit the screen.
 const MAX_DEAD_ENDS: usize = 4;
 
-/// Maximum number of regions in an offered `accept-loss` command, which then takes about two lines.
-const MAX_LOSS_REGIONS: usize = 24;
-
 /// The reason why regions must leave their datanode.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Source {
     Absent,
+    CannotStart,
     LacksData,
     FailsToOpen,
     Impaired,
@@ -53,6 +52,8 @@ pub struct TargetSearch {
     eligible: BTreeSet<NodeKey>,
     results: BTreeMap<Class, Result<NodeId, Obstacle>>,
     scanned: usize,
+    /// Whether a live datanode runs on a copy of a storage.
+    has_copy: bool,
     dead_ends: Vec<DeadEnd>,
 }
 
@@ -76,10 +77,6 @@ struct DeadEnd {
     source: Source,
     cluster: ClusterId,
     nodes: Vec<NodeId>,
-    /// Up to [`MAX_LOSS_REGIONS`] and one more of the regions whose storage is missing.
-    regions: BTreeSet<RegionId>,
-    /// Whether one of the datanodes has a copy of a storage.
-    has_copy: bool,
     /// The keyspace, if the datanodes are absent sidecars with automatic ids, which cannot be started again.
     sidecars_of: Option<Arc<str>>,
 }
@@ -92,6 +89,9 @@ impl TargetSearch {
             let eligible = candidates.iter().filter(|it| it.exclusion(None).is_none());
             self.eligible.extend(eligible.map(|it| NodeKey::datanode(cluster, it.node)));
             admit_last_resorts(&mut candidates);
+            let nodes = cx.leader.nodes();
+            self.has_copy |=
+                nodes.iter().any(|it| !it.storage_info.copy_of.is_empty() && nodes.is_alive(&it, now));
             candidates
         });
     }
@@ -115,13 +115,13 @@ impl TargetSearch {
         regions: impl Iterator<Item = RegionId>,
         source: Source,
     ) -> bool {
+        let live_source = (!matches!(source, Source::Absent | Source::CannotStart)).then_some(key.id);
         let mut all_can_move = true;
         for region in regions.take(MAX_SCANNED_REGIONS.saturating_sub(self.scanned).max(1)) {
             self.scanned += 1;
-            match self.search(cx, (key, node), region, (source != Source::Absent).then_some(key.id)).cloned()
-            {
+            match self.search(cx, (key, node), region, live_source).cloned() {
                 Some(Ok(_)) => continue,
-                Some(Err(obstacle)) => self.record(obstacle, source, (key, node), region),
+                Some(Err(obstacle)) => self.record(obstacle, source, (key, node)),
                 None => {}
             }
             all_can_move = false;
@@ -130,17 +130,17 @@ impl TargetSearch {
     }
 
     /// Records that an evacuation found no target. Its rules are stricter than those of a search.
-    pub fn record_stranded(&mut self, cx: &Context, key: &NodeKey, node: &Node, region: RegionId) {
+    pub fn record_stranded(&mut self, cx: &Context, key: &NodeKey, node: &Node) {
         if self.check(cx, (key, node), node.regions.keys().copied(), Source::Impaired) {
             let text = "no datanode that passes its storage checks can take the remaining regions".to_owned();
             let obstacle = Obstacle { text, ..Obstacle::default() };
-            self.record(obstacle, Source::Impaired, (key, node), region);
+            self.record(obstacle, Source::Impaired, (key, node));
         }
     }
 
     /// Returns one cause for each recorded obstacle.
     pub fn into_causes(self) -> impl Iterator<Item = Cause> {
-        self.dead_ends.into_iter().map(DeadEnd::into_cause)
+        self.dead_ends.into_iter().map(move |dead_end| dead_end.into_cause(self.has_copy))
     }
 
     fn search(
@@ -164,13 +164,7 @@ impl TargetSearch {
         }))
     }
 
-    fn record(
-        &mut self,
-        obstacle: Obstacle,
-        source: Source,
-        (key, node): (&NodeKey, &Node),
-        region: RegionId,
-    ) {
+    fn record(&mut self, obstacle: Obstacle, source: Source, (key, node): (&NodeKey, &Node)) {
         let is_storage_missing = obstacle.is_storage_missing;
         let sidecars_of = node.sidecar_keyspace(key).filter(|_| source == Source::Absent);
         let same = self.dead_ends.iter().position(|it| {
@@ -179,77 +173,52 @@ impl TargetSearch {
         });
         let index = same.unwrap_or(self.dead_ends.len());
         if same.is_none() && index < MAX_DEAD_ENDS {
-            let (nodes, regions) = (Vec::new(), BTreeSet::new());
             self.dead_ends.push(DeadEnd {
                 obstacle,
                 source,
                 cluster: key.cluster,
-                nodes,
-                regions,
-                has_copy: false,
+                nodes: Vec::new(),
                 sidecars_of,
             });
         }
         let Some(dead_end) = self.dead_ends.get_mut(index) else { return };
-        dead_end.has_copy |= !node.storage_info.copy_of.is_empty();
         if dead_end.nodes.last() != Some(&key.id) {
             dead_end.nodes.push(key.id);
-        }
-        if is_storage_missing && dead_end.regions.len() <= MAX_LOSS_REGIONS {
-            dead_end.regions.insert(region);
         }
     }
 }
 
 impl DeadEnd {
-    fn into_cause(self) -> Cause {
+    fn into_cause(self, has_copy: bool) -> Cause {
         let Obstacle { text, fixes, storage, zone, is_storage_missing } = &self.obstacle;
         let nodes = name_nodes(self.cluster, &self.nodes);
-        let repair = match self.source {
-            Source::Absent => match &self.sidecars_of {
-                Some(keyspace) => format!("Start a sidecar of keyspace {keyspace}"),
-                None => format!("Start {nodes} again"),
-            },
-            Source::LacksData => format!("Restart {nodes} with the former storage"),
-            Source::FailsToOpen => format!("Fix the error on {nodes}"),
-            Source::Impaired => format!("Repair {nodes}"),
+        let repair = match (self.source, &self.sidecars_of) {
+            (Source::Absent, Some(keyspace)) => format!("Start a sidecar of keyspace {keyspace}"),
+            (Source::Absent, None) => format!("Start {nodes} again"),
+            (Source::LacksData, _) => format!("Restart {nodes} with the former storage"),
+            (Source::CannotStart | Source::FailsToOpen, _) => format!("Fix the error on {nodes}"),
+            (Source::Impaired, _) => format!("Repair {nodes}"),
         };
-        let no_target =
-            |advice: String, command| Cause { command, ..cause(CauseCode::NoTarget, text.clone(), advice) };
+        // A datanode that cannot start has named its fault, so nothing suggests that its storage is lost.
+        let may_be_lost = *is_storage_missing && matches!(self.source, Source::Absent | Source::LacksData);
+        let (situation, place) = match self.source {
+            Source::CannotStart => (Situation::CannotStart, String::new()),
+            _ if self.sidecars_of.is_some() => (Situation::StartSidecar, zone.clone()),
+            _ if may_be_lost && has_copy => (Situation::OnlyCopy, format!("{storage}{zone}")),
+            _ if may_be_lost => (Situation::StorageGone, format!("{storage}{zone}")),
+            _ => (Situation::NoDatanode, format!("{storage}{zone}")),
+        };
+        let keyspace = self.sidecars_of.as_deref().unwrap_or_default();
+        let words = [("repair", repair.as_str()), ("where", place.as_str()), ("keyspace", keyspace)];
+        let mut cause =
+            Cause { code: CauseCode::NoTarget.name().to_owned(), ..situation.cause(text.clone(), &words) };
         if !fixes.is_empty() {
             let (conditions, commands): (Vec<&str>, Vec<&str>) =
                 fixes.iter().map(|(condition, command)| (condition.as_str(), command.as_str())).unzip();
-            return no_target(
-                format!("{repair} if you can. {}", conditions.join(" ")),
-                commands.join(" && "),
-            );
+            cause.advice = format!("{repair} if you can. {}", conditions.join(" "));
+            cause.command = commands.join(" && ");
         }
-        if self.sidecars_of.is_some() {
-            return no_target(format!("{repair}{zone}."), String::new());
-        }
-        let advice = format!("{repair}, or start another datanode{storage}{zone}.");
-        let ids: Vec<String> = self.regions.iter().take(MAX_LOSS_REGIONS).map(RegionId::to_string).collect();
-        let accept_loss = format!("metactl region accept-loss {} --reason storage-lost", ids.join(" "));
-        let regions = match self.regions.len() > ids.len() {
-            true => format!("the first {}", format_count(ids.len(), "region")),
-            false => format_count(ids.len(), "region"),
-        };
-        let if_lost = format!("{advice} If the storage is lost for good,");
-        match self.source {
-            Source::LacksData if *is_storage_missing && self.has_copy => no_target(
-                format!(
-                    "{advice} If the copy replaces that storage, adopt the copy, which gives up the writes that it lacks. \
-                     The command shows its plan first."
-                ),
-                "metactl recover".to_owned(),
-            ),
-            // A reboot or a wrong setting can be the cause, so the command that gives up the data is not offered as the cure.
-            Source::Absent | Source::LacksData if *is_storage_missing => no_target(
-                format!("{if_lost} `{accept_loss}` reopens {regions} empty, and gives up the data."),
-                String::new(),
-            ),
-            _ => no_target(advice, String::new()),
-        }
+        cause
     }
 }
 
@@ -294,13 +263,12 @@ fn find_fixes(candidate: &Candidate, from: &NodeKey, needs: Needs<'_>) -> Option
     }
     let scheduling = if is_cordoned { SchedulingState::Schedulable } else { candidate.scheduling };
     place(&[Candidate { scheduling, ..candidate.clone() }], from, Needs { zones: &[], ..needs })?;
-    let uncordon = is_cordoned.then(|| {
-        let condition = format!("If {} is fit for service, uncordon it.", name_nodes(key.cluster, &[key.id]));
-        (condition, format!("metactl node uncordon {}", node_arguments(&key)))
-    });
-    let allow_zones = is_outside_zones.then(|| {
-        let condition = format!("If keyspace {} may run in any zone, lift its limit.", needs.group);
-        (condition, format!("metactl keyspace set {} --zones any", quote(needs.group)))
-    });
+    let (nodes, id, keyspace) =
+        (name_nodes(key.cluster, &[key.id]), node_arguments(&key), quote(needs.group));
+    let words = [("nodes", nodes.as_str()), ("id", id.as_str()), ("keyspace", keyspace.as_str())];
+    let fix =
+        |situation: Situation| (situation.advice(&words), situation.command(&words).unwrap_or_default());
+    let uncordon = is_cordoned.then(|| fix(Situation::Cordoned));
+    let allow_zones = is_outside_zones.then(|| fix(Situation::OutsideZones));
     Some(uncordon.into_iter().chain(allow_zones).collect())
 }

@@ -1,18 +1,8 @@
-//! Builds the parts that the texts and commands of causes share.
+//! Builds the parts that the texts of causes share.
 
 use metasrv_base::format::format_named;
-use metasrv_core::health_verdict::CauseCode;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey};
 use metasrv_leader::Node;
-use metasrv_proto::admin::Cause;
-
-/// The command that overrides the brake, and the guard that waits for a majority of a storage's datanodes.
-pub const OVERRIDE_COMMAND: &str = "metactl failover resume --for 10m";
-
-/// Creates a cause that has no command.
-pub fn cause(code: CauseCode, text: String, advice: impl Into<String>) -> Cause {
-    Cause { code: code.name().to_owned(), text, advice: advice.into(), ..Cause::default() }
-}
 
 /// Names a datanode with its host and address, as in `datanode 3 (host-a, 127.0.0.1:4001)`.
 pub fn describe_node(key: &NodeKey, node: &Node) -> String {
