@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use metasrv_proto::admin::supervisor_client::SupervisorClient;
-use metasrv_proto::admin::{CertifyEndRequest, CertifyEndResponse, LeaveRequest, LeaveResponse};
+use metasrv_proto::admin::{
+    CertifyEndRequest, CertifyEndResponse, LeaveRequest, LeaveResponse, ReportStartFailureRequest,
+};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
@@ -17,6 +19,9 @@ use crate::error::{ClientError, describe};
 
 /// Metadata key in which a standby returns the leader's address.
 const LEADER_KEY: &str = "metasrv-leader";
+
+/// Time limit for reporting a failed start, which delays the exit.
+const START_FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The failure of one attempt to deliver a report.
 enum ExitReportError {
@@ -79,6 +84,21 @@ impl MetaClient {
             Err(ClientError::Refused(_)) => self.certify_end(end, limit).await,
             certified => certified,
         }
+    }
+
+    /// Reports the error with which this process is about to exit before its first heartbeat, so that `metactl status`
+    /// can quote it. Makes one attempt of at most two seconds, and returns whether the leader has received it.
+    pub async fn report_start_failure(&self, error: &str) -> bool {
+        let (cluster_id, node_id) = (self.config().cluster_id, self.member_id());
+        let send = |mut stub: SupervisorClient<Channel>| {
+            let request = ReportStartFailureRequest { cluster_id, node_id, error: error.to_owned() };
+            async move { stub.report_start_failure(request).await }
+        };
+        let call =
+            ExitReport { what: "report a failed start", limit: START_FAILURE_TIMEOUT, send, relayed: false };
+        // Nothing is stored, so the term of the receiver does not matter.
+        let sent = tokio::time::timeout(call.limit, self.send_to_leader(&call, |_| u64::MAX)).await;
+        matches!(sent, Ok(Ok(_)))
     }
 
     /// Reports to the leader that a process of this node is about to exit, or has stopped writing, so that

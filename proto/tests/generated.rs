@@ -50,7 +50,7 @@ const HASHED_MESSAGES: [&str; 3] =
 ///
 /// The generator's own option for defaults does not fit: it applies to all methods, and removes the
 /// associated stream types that those servers name.
-const METHODS_WITH_DEFAULTS: [(&str, &str); 20] = [
+const METHODS_WITH_DEFAULTS: [(&str, &str); 21] = [
     ("Inspection", "read_log"),
     ("KeyValue", "delete"),
     ("KeyValue", "status"),
@@ -71,6 +71,7 @@ const METHODS_WITH_DEFAULTS: [(&str, &str); 20] = [
     ("Supervisor", "certify_crash"),
     ("Supervisor", "leave"),
     ("Supervisor", "offer_storage"),
+    ("Supervisor", "report_start_failure"),
 ];
 
 /// Regenerates the code and compares it with `src/generated/`. The code is checked in so that building the

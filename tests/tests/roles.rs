@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use metasrv_proto::admin::{
     AcceptLossRequest, CertifyCrashRequest, CertifyEndRequest, ConfirmRestoreRequest, DrainNodeRequest,
     FencingRequest, LeaveRequest, OfferStorageRequest, RebalanceRequest, RecoverRequest,
+    ReportStartFailureRequest,
 };
 use metasrv_tests::binaries::binary;
 use metasrv_tests::http::Client;
@@ -36,7 +37,7 @@ const OPERATORS: &str = "ada root";
 
 /// Who may make each call. A method with `?` gets a request that only inspects, and all others one that would change
 /// something if it can. The methods of `KeyValue` and `KeyValueStream` are on the datanode's port.
-const CALLS: [(&str, &str); 9] = [
+const CALLS: [(&str, &str); 10] = [
     (EVERYONE, "Heartbeat/AskLeader Routes/Watch Keyspaces/List Keyspaces/Locate KeyValue/Status"),
     (
         READERS,
@@ -56,6 +57,7 @@ const CALLS: [(&str, &str); 9] = [
     ),
     ("node ada root", "Operations/RecordBackup"),
     ("node", "Heartbeat/Heartbeat Supervisor/CertifyEnd Supervisor/CertifyCrash Supervisor/OfferStorage"),
+    ("node", "Supervisor/ReportStartFailure"),
     ("node peer", "Supervisor/Leave"),
     (
         OPERATORS,
@@ -120,6 +122,7 @@ async fn is_call_denied(channel: Channel, path: &str, call: &str) -> bool {
             send!(CertifyCrashRequest end: Some(CertifyEndRequest { node_id, ..Default::default() }))
         }
         "Supervisor/OfferStorage" => send!(OfferStorageRequest node_id),
+        "Supervisor/ReportStartFailure" => send!(ReportStartFailureRequest node_id),
         "Supervisor/Leave" => send!(LeaveRequest node_id),
         "Operations/Fencing" => send!(FencingRequest on: Some(false)),
         "Operations/AcceptLoss?" => send!(AcceptLossRequest dry_run),

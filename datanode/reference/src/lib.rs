@@ -54,6 +54,7 @@ use metasrv_proto::admin::key_value_server::KeyValueServer;
 use metasrv_proto::admin::key_value_stream_server::KeyValueStreamServer;
 use metasrv_proto::meta::NodeInfo;
 use metasrv_settings::build;
+use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tonic::transport::server::Router;
@@ -320,6 +321,36 @@ fn run_datanode(
     result
 }
 
+/// The resources that a datanode needs before its first heartbeat.
+struct Prepared {
+    directory: DataDirectory,
+    listener: TcpListener,
+    http: Option<datanode::shard::http::Listener>,
+    client: MetaClient,
+    regions: Arc<dyn Backend>,
+}
+
+async fn prepare(settings: &Settings, descriptors: Descriptors) -> Result<Prepared, String> {
+    let directory = DataDirectory::open(&settings.data).map_err(|error| format!("--data: {error}"))?;
+    let listener = port::listen(settings.grpc_addr, "--grpc-addr").await?;
+    let http = match settings.http_addr {
+        Some(addr) => Some(metrics::listen(addr, settings.http_tls.clone()).await?),
+        None => None,
+    };
+    let mut client_config = settings.client.clone();
+    client_config.installation = directory.installation().map_err(|error| error.to_string())?;
+    let client = MetaClient::try_new(client_config).map_err(|error| error.to_string())?;
+    let regions = match &settings.bucket {
+        Some(bucket) => bucket.connect(settings.client.member_id, settings.follow_interval).await?,
+        None => open_directory(settings, &directory, &client, descriptors)?,
+    };
+    if let Some(catalog) = regions.abilities().catalog {
+        // A datanode with an empty --data would otherwise join the new installation that replaces an erased one.
+        client.expect_installation(catalog.installation().await.map_err(|error| error.message)?);
+    }
+    Ok(Prepared { directory, listener, http, client, regions })
+}
+
 async fn run(
     settings: Settings,
     incarnation: Option<Incarnation>,
@@ -327,30 +358,22 @@ async fn run(
 ) -> Result<(), CommandFailure> {
     let handle = |kind| signal(kind).map_err(|error| format!("cannot install a signal handler: {error}"));
     let (mut terminate, mut interrupt) = (handle(SignalKind::terminate())?, handle(SignalKind::interrupt())?);
-    let directory = DataDirectory::open(&settings.data).map_err(|error| format!("--data: {error}"))?;
-    let listener = port::listen(settings.grpc_addr, "--grpc-addr").await?;
-    let http = match settings.http_addr {
-        Some(addr) => Some(metrics::listen(addr, settings.http_tls.clone()).await?),
-        None => None,
+    let prepared = tokio::select! {
+        biased;
+        _ = terminate.recv() => return Ok(()),
+        _ = interrupt.recv() => return Ok(()),
+        prepared = prepare(&settings, descriptors) => prepared,
     };
-
+    let Prepared { directory, listener, http, client, regions } = match prepared {
+        Ok(prepared) => prepared,
+        Err(why) => {
+            if let Ok(client) = MetaClient::try_new(settings.client.clone()) {
+                client.report_start_failure(&why).await;
+            }
+            return Err(why.into());
+        }
+    };
     let node = settings.client.member_id;
-    let mut client_config = settings.client.clone();
-    client_config.installation = directory.installation().map_err(|error| error.to_string())?;
-    let client = MetaClient::try_new(client_config).map_err(|error| error.to_string())?;
-    let regions = match &settings.bucket {
-        Some(bucket) => tokio::select! {
-            biased;
-            _ = terminate.recv() => return Ok(()),
-            _ = interrupt.recv() => return Ok(()),
-            regions = bucket.connect(node, settings.follow_interval) => regions?,
-        },
-        None => open_directory(&settings, &directory, &client, descriptors)?,
-    };
-    if let Some(catalog) = regions.abilities().catalog {
-        // A datanode with an empty --data would otherwise join the new installation that replaces an erased one.
-        client.expect_installation(catalog.installation().await.map_err(|error| error.message)?);
-    }
     let mut options = task_options(&settings, client.clone(), regions.clone(), descriptors);
     (options.directory_lock, options.incarnation) = (directory.evidence(), incarnation);
     let task = Arc::new(HeartbeatTask::try_new(options).map_err(|error| error.to_string())?);

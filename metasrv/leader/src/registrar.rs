@@ -19,6 +19,7 @@ mod storage_index;
 use std::sync::Arc;
 
 use futures_util::StreamExt as _;
+use metasrv_base::conditions::Kind;
 use metasrv_base::metrics::Metrics;
 use metasrv_core::failover::{ExitProof, Proof};
 use metasrv_core::grant::Reported;
@@ -375,6 +376,7 @@ impl Registrar {
             let follows_exit = entry.holder.current().is_some() && !entry.is_leaving;
             entry.balance_history.record_process(follows_exit, self.clock.now());
             entry.write_health.record_restart();
+            self.metrics.found.clear(Kind::StartFailed, &node.to_string());
             (entry.is_leaving, entry.in_transition_since) = (false, None);
             entry.holder.record(process);
             entry.record_revision = revision;

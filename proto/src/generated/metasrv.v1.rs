@@ -786,6 +786,18 @@ pub struct CertifyEndResponse {
     #[prost(bool, tag = "2")]
     pub newer_is_known: bool,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportStartFailureRequest {
+    #[prost(uint64, tag = "1")]
+    pub cluster_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub node_id: u64,
+    /// Human-readable error. The leader keeps the first 1,024 bytes.
+    #[prost(string, tag = "3")]
+    pub error: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportStartFailureResponse {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaveRequest {
     #[prost(uint64, tag = "1")]
@@ -1145,6 +1157,32 @@ pub mod supervisor_client {
                 .insert(GrpcMethod::new("metasrv.v1.Supervisor", "CertifyCrash"));
             self.inner.unary(req, path, codec).await
         }
+        /// Reports the error with which a datanode's process is about to exit before its first heartbeat. The leader
+        /// shows the error to operators for 30 seconds, and bases no decision on it.
+        pub async fn report_start_failure(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReportStartFailureRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportStartFailureResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.Supervisor/ReportStartFailure",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("metasrv.v1.Supervisor", "ReportStartFailure"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Announces a graceful shutdown. The leader moves the datanode's regions to other datanodes, while the
         /// datanode keeps writing to them. Idempotent: repeat the call until the datanode has no region left.
         pub async fn leave(
@@ -1226,6 +1264,17 @@ pub mod supervisor_server {
             tonic::Status,
         > {
             Err(tonic::Status::unimplemented("Supervisor::certify_crash is not implemented"))
+        }
+        /// Reports the error with which a datanode's process is about to exit before its first heartbeat. The leader
+        /// shows the error to operators for 30 seconds, and bases no decision on it.
+        async fn report_start_failure(
+            &self,
+            request: tonic::Request<super::ReportStartFailureRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportStartFailureResponse>,
+            tonic::Status,
+        > {
+            Err(tonic::Status::unimplemented("Supervisor::report_start_failure is not implemented"))
         }
         /// Announces a graceful shutdown. The leader moves the datanode's regions to other datanodes, while the
         /// datanode keeps writing to them. Idempotent: repeat the call until the datanode has no region left.
@@ -1399,6 +1448,52 @@ pub mod supervisor_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CertifyCrashSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/metasrv.v1.Supervisor/ReportStartFailure" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportStartFailureSvc<T: Supervisor>(pub Arc<T>);
+                    impl<
+                        T: Supervisor,
+                    > tonic::server::UnaryService<super::ReportStartFailureRequest>
+                    for ReportStartFailureSvc<T> {
+                        type Response = super::ReportStartFailureResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReportStartFailureRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Supervisor>::report_start_failure(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportStartFailureSvc(inner);
                         let codec = crate::codec::QuietCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -7354,7 +7449,7 @@ pub struct RecoverRequest {
     /// Brings back a keyspace although no storage has some of its keys. Those keys start empty.
     #[prost(bool, tag = "4")]
     pub allow_gaps: bool,
-    /// Only returns `pending`, and lists no storage.
+    /// Lists no storage. Only returns `pending`, and in `warnings` the adopted regions that stay closed.
     #[prost(bool, tag = "5")]
     pub progress_only: bool,
 }

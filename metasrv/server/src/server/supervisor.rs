@@ -14,14 +14,16 @@ mod relay;
 use std::sync::Arc;
 
 use metasrv_base::authorization::peer;
+use metasrv_base::conditions::Kind;
 use metasrv_control::ActiveLeader;
+use metasrv_core::health_verdict::Contact;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId};
 use metasrv_leader::ControlError;
 use metasrv_proto::admin::certify_end_request::How;
 use metasrv_proto::admin::supervisor_server::Supervisor;
 use metasrv_proto::admin::{
     CertifyCrashRequest, CertifyEndRequest, CertifyEndResponse, LeaveRequest, LeaveResponse,
-    OfferStorageRequest, OfferStorageResponse,
+    OfferStorageRequest, OfferStorageResponse, ReportStartFailureRequest, ReportStartFailureResponse,
 };
 use tonic::{Request, Response, Status};
 
@@ -168,6 +170,22 @@ impl Supervisor for SupervisorService {
         self.shared.admission.require_node_or_sidecar(&peer(&request), &node)?;
         let result = self.certify(&end, Some(&request.get_ref().suspect_region_ids)).await;
         grpc_status::count_and_respond(&self.shared, "certify_end", result)
+    }
+
+    async fn report_start_failure(
+        &self,
+        request: Request<ReportStartFailureRequest>,
+    ) -> Result<Response<ReportStartFailureResponse>, Status> {
+        let ReportStartFailureRequest { cluster_id, node_id, error } = request.get_ref();
+        let node = NodeKey::datanode(ClusterId(*cluster_id), NodeId(*node_id));
+        self.shared.admission.require_node_or_sidecar(&peer(&request), &node)?;
+        let (leader, now) = (grpc_status::require_leader(&self.shared)?, self.shared.clock.now());
+        // A second process of a running datanode fails too, for example because the data directory is locked.
+        if leader.nodes().get(&node).is_none_or(|entry| leader.nodes().contact(&entry, now) != Contact::Heard)
+        {
+            self.shared.metrics.found.raise(Kind::StartFailed, &node.to_string(), error, now);
+        }
+        Ok(Response::new(ReportStartFailureResponse {}))
     }
 
     async fn offer_storage(
