@@ -143,6 +143,12 @@ impl Site {
         self.cluster.start_replica(0);
     }
 
+    /// Kills the datanodes, and deletes their directories and the storage's record of its id and installation.
+    fn lose_identity(&mut self) {
+        [1, 2].into_iter().for_each(|id| self.cluster.datanode(id).process.take().unwrap().kill());
+        shell(self.cluster.directory(), "rm -rf datanode-1 datanode-2 regions/storage regions/installation");
+    }
+
     /// Requires that no key is served with an outdated value.
     async fn assert_nothing_wrong(&self) {
         let keyspace = self.users.connect(&self.cluster.addrs()).await.unwrap();
@@ -173,6 +179,9 @@ on_both_storages! {
     a_copy_is_not_served_beside_its_original
     a_rolled_back_etcd_catches_up
     a_snapshot_restore_adopts_a_copy
+    a_new_region_does_not_open_earlier_data
+    a_storage_that_lost_its_identity_is_adopted
+    a_recovery_fails_if_a_region_stays_closed
 }
 
 async fn an_erased_etcd_is_recovered(is_bucket: bool) {
@@ -329,6 +338,75 @@ async fn a_rolled_back_etcd_catches_up(is_bucket: bool) {
     let raises =
         site.run(&format!("events --region {region} --kind region_epoch_raised -o json")).await.rows();
     assert!((1..=3).contains(&raises.len()), "{raises:?}");
+}
+
+async fn a_new_region_does_not_open_earlier_data(is_bucket: bool) {
+    let mut site = Site::start(builder(), is_bucket).await;
+    site.reshape("split users --at m").await;
+    site.cluster.replicas[0].kill();
+    site.lose_identity();
+    site.cluster.etcd.as_mut().unwrap().erase().await;
+    site.cluster.start_replica(0);
+    site.start_datanodes("regions").await;
+    assert_eq!(site.run("keyspace create new --range --at g --at t --yes").await.code, 0);
+
+    site.status(10, &["may belong to another installation", "metactl recover"]).await;
+    site.run("recover --yes").await.fails(5, &["keyspace new", "Drop them"]);
+    assert_eq!(site.run("keyspace drop new --yes").await.code, 0);
+    site.recover("").await;
+    site.users.assert_intact(&site.cluster.addrs(), now()).await;
+}
+
+async fn a_storage_that_lost_its_identity_is_adopted(is_bucket: bool) {
+    let mut site = Site::start(builder(), is_bucket).await;
+    site.reshape("split users --at m").await;
+    site.lose_identity();
+    site.start_datanodes("regions").await;
+    site.status(10, &["cannot open region"]).await;
+    site.recover("").await;
+    site.users.assert_intact(&site.cluster.addrs(), now()).await;
+}
+
+async fn a_recovery_fails_if_a_region_stays_closed(is_bucket: bool) {
+    let mut site = Site::start(builder(), is_bucket).await;
+    site.stop_datanodes().await;
+    shell(site.cluster.directory(), "cp -r regions copy; rm -r copy/db/1 || rm -r copy/1/*");
+    site.start_datanodes("copy").await;
+    site.status(10, &["metactl recover"]).await;
+    let run = site.run("recover --yes").await;
+    assert!(run.code == 10 && run.said.contains("cannot be served, such as region 1"), "{run:?}");
+}
+
+/// Goal: the three commands of the manual restore a bucket in place. Method: it is erased under a writer.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_erased_bucket_is_restored_in_place() {
+    let mut site = Site { cluster: builder().start().await, users: Ledger::new("users"), is_bucket: true };
+    for id in [1, 2] {
+        let bucket = with(site.storage("regions"), "DATANODE_SUPERVISED", "true");
+        site.cluster.datanodes.push(metasrv_tests::datanode::Datanode::new(id, Default::default()));
+        site.cluster.datanode(id).bucket = bucket;
+        site.cluster.start_datanode(id);
+    }
+    site.cluster.connected(&[1, 2]).await;
+    site.create(&site.users, "--range --at g --at m --at t").await;
+    let (began, storage, backups) = (now(), site.storage("regions"), site.path("backups"));
+    assert_eq!(datanode(&storage, &format!("storage backup --to {}", backups.display())).await.code, 0);
+    shell(&backups, "test -z \"$(find . -perm /077)\"");
+    site.reshape("split users --at c").await;
+    shell(&site.path("regions"), "find . -type f ! -path './locks/*' -delete");
+    for key in ["a", "d", "h", "n", "u"].repeat(2) {
+        datanode(&storage, &format!("put --keyspace users {key} lost --timeout 1s")).await;
+    }
+
+    site.status(10, &["docs/operate/backup.md#restore-the-bucket"]).await;
+    site.stop_datanodes().await;
+    [1, 2].into_iter().for_each(|id| site.cluster.start_datanode(id));
+    site.cluster.connected(&[1, 2]).await;
+    let restored = datanode(&storage, &format!("storage restore --from {}", backups.display())).await;
+    assert_eq!(restored.code, 0, "{restored:?}");
+    site.status(10, &["metactl recover"]).await;
+    site.recover("").await;
+    site.users.assert_intact(&site.cluster.addrs(), began).await;
 }
 
 /// The restore of the released manual: the copy and its snapshot go to a new place together.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use datanode::{Catalog, RegionError};
 use futures_util::TryStreamExt as _;
+use metasrv_core::catalog::UNBOUND;
 use object_store::{ObjectMeta, ObjectStore as _, ObjectStoreExt as _, PutMode};
 
 use crate::bucket::Bucket;
@@ -32,15 +33,22 @@ impl Catalog for ObjectRegions {
     }
 
     async fn entries(&self) -> Result<Vec<String>, RegionError> {
-        Ok(self
-            .run(OPEN_TIMEOUT, "listing the catalog", |node| async move { entries(node.bucket()).await })
-            .await?)
+        let list = |node: Arc<Node>| async move {
+            let mut entries = entries(node.bucket()).await?;
+            if node.installation.lock().await.is_none()
+                && identity::is_unbound(node.bucket(), &node.stored_id).await?
+            {
+                entries.push(UNBOUND.to_owned());
+            }
+            Ok(entries)
+        };
+        Ok(self.run(OPEN_TIMEOUT, "listing the catalog", list).await?)
     }
 
     async fn add_entry(&self, installation: u64, entry: &str) -> Result<(), RegionError> {
         let path = format!("{FOLDER}/{entry}").into();
         let add = move |node: Arc<Node>| async move {
-            node.bind_installation(installation).await?;
+            node.bind_installation(installation, false).await?;
             // All datanodes add the same name at once, and some servers limit the writes to one object.
             if node.bucket().head(&path).await.is_ok() {
                 return Ok(());

@@ -4,14 +4,16 @@
 //! recognized, and gets an id of its own.
 
 use bytes::Bytes;
+use futures_util::TryStreamExt as _;
 use object_store::path::Path;
-use object_store::{ObjectStoreExt as _, PutMode, UpdateVersion};
+use object_store::{ObjectStore as _, ObjectStoreExt as _, PutMode, UpdateVersion};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::bucket::Bucket;
 use crate::error::Error;
 use crate::location::Location;
+use crate::records;
 
 /// The version of the bucket layout.
 pub(crate) const LAYOUT: u32 = 1;
@@ -169,10 +171,18 @@ pub(crate) async fn verify(bucket: &Bucket, id: &str) -> Result<(Identity, Updat
 }
 
 /// Binds the storage to `installation`, unless it belongs to another one. Region ids repeat across installations.
-pub(crate) async fn bind(bucket: &Bucket, id: &str, installation: u64) -> Result<(), Error> {
+///
+/// The regions of an unbound storage may be those of any installation, so only a caller that `adopts` them can bind it.
+pub(crate) async fn bind(bucket: &Bucket, id: &str, installation: u64, adopts: bool) -> Result<(), Error> {
     let wanted = format!("{installation:016x}");
     let (mut identity, version) = verify(bucket, id).await?;
     if identity.installation.is_none() {
+        if !adopts && is_unbound(bucket, id).await? {
+            return Err(Error::Invalid(format!(
+                "this prefix has regions, but its object `{PATH}` was lost, so they may belong to another installation. \
+                 Run `metactl recover` to adopt them, or use another prefix"
+            )));
+        }
         identity.installation = Some(wanted.clone());
         if let Err(error) =
             bucket.put_unique(&PATH.into(), serialize(&identity)?, PutMode::Update(version).into()).await
@@ -184,6 +194,17 @@ pub(crate) async fn bind(bucket: &Bucket, id: &str, installation: u64) -> Result
         }
     }
     identity.require_installation(installation)
+}
+
+/// Returns whether the storage has regions, but no record of their installation.
+pub(crate) async fn is_unbound(bucket: &Bucket, id: &str) -> Result<bool, Error> {
+    let has_no_installation = async || Ok::<_, Error>(verify(bucket, id).await?.0.installation.is_none());
+    if !has_no_installation().await? {
+        return Ok(false);
+    }
+    let has_regions = bucket.list(Some(&records::FOLDER.into())).try_next().await?.is_some();
+    // Another datanode may have bound the storage and opened a region meanwhile.
+    Ok(has_regions && has_no_installation().await?)
 }
 
 impl Identity {

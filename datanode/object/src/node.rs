@@ -60,11 +60,12 @@ impl Node {
         lock(&self.regions).values().cloned().collect()
     }
 
-    /// Fails if the storage belongs to another installation. 0 means that the installation is unknown.
-    pub async fn bind_installation(&self, installation: u64) -> Result<(), Error> {
+    /// Fails if the storage belongs to another installation. 0 means that the installation is unknown. For
+    /// `adopts`, see [`identity::bind`].
+    pub async fn bind_installation(&self, installation: u64, adopts: bool) -> Result<(), Error> {
         let mut known = self.installation.lock().await;
         if installation != 0 && *known != Some(installation) {
-            identity::bind(self.bucket(), &self.stored_id, installation).await?;
+            identity::bind(self.bucket(), &self.stored_id, installation, adopts).await?;
             *known = Some(installation);
         }
         Ok(())

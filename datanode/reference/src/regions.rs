@@ -12,6 +12,8 @@ use datanode::{
     RegionServer, RegionSizes, RegionStat, Served, Storage, StorageCheck, StoredRegion, SystemClock,
     TakeOverCheck, TakeOverProposal, WriteGuard,
 };
+use metasrv_core::catalog::UNBOUND;
+use metasrv_core::recovery::is_recovered;
 use tokio::sync::{Mutex as AsyncMutex, OwnedSemaphorePermit, Semaphore};
 
 use super::error::{KeyValueError, storage_error};
@@ -323,7 +325,7 @@ impl RegionStores {
     ) -> Result<Arc<RegionStore>, KeyValueError> {
         self.storage.verify_identity().map_err(storage_error)?;
         if options.kind == OpenAs::Leader {
-            self.bind_installation()?;
+            self.bind_installation(served.is_some() || is_recovered(options.epoch))?;
         }
         let store = self.store(region);
         match options.kind {
@@ -337,9 +339,22 @@ impl RegionStores {
         Ok(store)
     }
 
-    /// Fails if the storage has the regions of another installation.
-    fn bind_installation(&self) -> Result<(), KeyValueError> {
+    /// Returns whether the storage has regions, but no record of their installation.
+    fn is_unbound(&self) -> Result<bool, KeyValueError> {
+        Ok(self.is_ours.get().is_none() && self.storage.is_unbound().map_err(storage_error)?)
+    }
+
+    /// Fails if the storage has the regions of another installation. Only a caller that `adopts` the regions of an
+    /// unbound storage can bind it.
+    fn bind_installation(&self, adopts: bool) -> Result<(), KeyValueError> {
         if let (None, installation @ 1..) = (self.is_ours.get(), (self.installation)()) {
+            if !adopts && self.is_unbound()? {
+                return Err(storage_error(std::io::Error::other(format!(
+                    "{} has regions, but its file `installation` was lost, so they may belong to another \
+                     installation. Run `metactl recover` to adopt them, or use another directory",
+                    self.storage.path().display()
+                ))));
+            }
             self.storage.bind_installation(installation).map_err(storage_error)?;
             self.is_ours.get_or_init(|| ());
         }
@@ -349,7 +364,7 @@ impl RegionStores {
     /// Fails if the storage directory was replaced, or belongs to another installation.
     fn verify(&self) -> Result<(), KeyValueError> {
         self.storage.verify_identity().map_err(storage_error)?;
-        self.bind_installation()
+        if self.is_unbound()? { Ok(()) } else { self.bind_installation(false) }
     }
 
     fn accepted(&self) -> MutexGuard<'_, HashMap<RegionId, Epoch>> {
@@ -566,7 +581,12 @@ impl Catalog for Regions {
 
     async fn entries(&self) -> Result<Vec<String>, RegionError> {
         let files = Arc::clone(&self.files);
-        let list = move || files.verify().and_then(|()| files.storage.catalog().map_err(storage_error));
+        let list = move || {
+            files.verify()?;
+            let mut entries = files.storage.catalog().map_err(storage_error)?;
+            entries.extend(files.is_unbound()?.then(|| UNBOUND.to_owned()));
+            Ok(entries)
+        };
         run_blocking(&self.open_permits, list).await.map_err(to_region_error)
     }
 
@@ -574,7 +594,7 @@ impl Catalog for Regions {
         let (files, entry) = (Arc::clone(&self.files), entry.to_owned());
         let add = move || {
             files.storage.check_identity().map_err(storage_error)?;
-            files.bind_installation()?;
+            files.bind_installation(false)?;
             files.storage.add_to_catalog(&entry).map_err(storage_error)
         };
         self.on_thread(add).await.map_err(to_region_error)

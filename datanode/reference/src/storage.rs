@@ -147,6 +147,14 @@ impl StorageDirectory {
         Err(Error::new(ErrorKind::InvalidData, why))
     }
 
+    /// Returns whether the storage has lost the record of its installation. A catalog is written only after that record.
+    ///
+    /// # Errors
+    /// The directory cannot be read.
+    pub fn is_unbound(&self) -> Result<bool> {
+        Ok(self.path.join(CATALOG_FOLDER).try_exists()? && !self.path.join(INSTALLATION_FILE).try_exists()?)
+    }
+
     /// Returns the installation that owns the storage, or 0 if there is none yet.
     ///
     /// # Errors

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use metasrv_core::catalog::Entry;
+use metasrv_core::catalog::{Entry, UNBOUND};
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_proto::admin::instruction::Action;
 use metasrv_proto::admin::{CheckTakeOver, KeyRange, RegionOutcome, StoredRange};
@@ -118,7 +118,7 @@ fn catalog(server: &dyn RegionServer) -> Result<&dyn Catalog, RegionError> {
 pub(crate) async fn list_catalog(server: &dyn RegionServer) -> Result<Vec<String>, RegionError> {
     let mut entries =
         run_with_timeout(LIST_TIMEOUT, "the listing of the catalog", catalog(server)?.entries()).await?;
-    entries.retain(|entry| Entry::parse(entry).is_some());
+    entries.retain(|entry| entry == UNBOUND || Entry::parse(entry).is_some());
     if entries.len() > MAX_CATALOG_ENTRIES {
         let count = entries.len();
         return Err(RegionError::new(format!(

@@ -12,6 +12,10 @@ use crate::keyspace::check_name;
 /// The version of the format, which starts each entry.
 const VERSION: &str = "1";
 
+/// The word that a storage lists, but never stores, while it has regions and no record of their installation.
+#[doc(hidden)]
+pub const UNBOUND: &str = "1-unbound";
+
 /// One fact in a catalog.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[non_exhaustive]

@@ -22,6 +22,16 @@ use crate::id::{Epoch, RegionId};
 #[doc(hidden)]
 pub const RESTORE_TERM_MARGIN: u64 = 10_000;
 
+/// Amount by which a restore or a recovery raises the epochs.
+#[doc(hidden)]
+pub const RESTORE_EPOCH_MARGIN: u64 = 1_000_000;
+
+/// Returns whether a restore or a recovery has raised this epoch. A region that was created since begins at 1 again.
+#[doc(hidden)]
+pub fn is_recovered(epoch: Epoch) -> bool {
+    epoch.0 > RESTORE_EPOCH_MARGIN
+}
+
 /// The keys from `start` up to, but not including, `end`. An empty bound means unbounded.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]

@@ -222,16 +222,23 @@ pub async fn run(session: &Session, args: RecoverArgs, global: &GlobalArgs) -> R
     plan.check_blocked()
 }
 
-/// Waits until the leader has carried out the stored plan.
+/// Waits until the leader has carried out the stored plan. Fails if regions that it has adopted stay closed.
 async fn wait_for_leader(session: Session) -> Result<(), Failure> {
     let poll = async || {
         let request = RecoverRequest { progress_only: true, ..RecoverRequest::default() };
-        let pending = session.operations_for_poll().recover(request).await?.pending;
-        Ok(if pending.is_empty() { PollResult::Ready(()) } else { PollResult::Pending(pending) })
+        let RecoverResponse { pending, warnings, .. } =
+            session.operations_for_poll().recover(request).await?;
+        Ok(if pending.is_empty() { PollResult::Ready(warnings) } else { PollResult::Pending(pending) })
     };
     let advice = "The leader continues with the plan. `metactl status` shows what it waits for.";
     match session.wait(poll).await? {
-        WaitOutcome::Done(()) => Ok(()),
+        WaitOutcome::Done(warnings) => match warnings.first() {
+            None => Ok(()),
+            Some(closed) => {
+                Err(Failure::new(Exit::Unhealthy, format!("the recovery is incomplete: {}", cell(closed)))
+                    .with_advice("`metactl status` shows what to do."))
+            }
+        },
         WaitOutcome::TimedOut(so_far) => {
             let what = format!("the recovery has not finished after {}: {so_far}", session.limit());
             Err(Failure::new(Exit::TimedOut, what).with_advice(advice))

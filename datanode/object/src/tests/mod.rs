@@ -62,7 +62,7 @@ impl World {
         let regions = ObjectRegions::connect(&Location::from_store(Arc::new(store.clone())), self.options())
             .await
             .unwrap();
-        regions.node.bind_installation(INSTALLATION).await.unwrap();
+        regions.node.bind_installation(INSTALLATION, false).await.unwrap();
         Process { regions: Arc::new(regions), store }
     }
 

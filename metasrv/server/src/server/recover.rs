@@ -16,7 +16,10 @@ use metasrv_base::format::{format_count, format_list};
 use metasrv_base::limits;
 use metasrv_control::ActiveLeader;
 use metasrv_control::recover::{self, Metadata, StorageContent};
-use metasrv_core::id::{ClusterId, NodeId, NodeKey};
+use metasrv_core::health_verdict::OPEN_TIMEOUT;
+use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId};
+use metasrv_core::recovery::is_recovered;
+use metasrv_leader::Node;
 use metasrv_proto::admin::{
     OfferStorageRequest, OfferStorageResponse, RecoverRequest, RecoverResponse, RecoveryRecord,
 };
@@ -165,10 +168,7 @@ impl Recoverer {
             grpc_status::require_leader(&self.shared)?;
         }
         if let Some(leader) = leader.as_ref().filter(|_| request.progress_only) {
-            return Ok(RecoverResponse {
-                pending: self.pending(leader).await?,
-                ..RecoverResponse::default()
-            });
+            return self.progress(leader).await;
         }
         grpc_status::require_support(&self.shared, |member| member.knows_ranges, "cannot read keyspaces")?;
         let _turn = self.turn.lock().await;
@@ -187,8 +187,9 @@ impl Recoverer {
         response.map_err(grpc_status::from_control_error)
     }
 
-    /// Describes what a stored plan waits for, or else the regions that are still being opened.
-    async fn pending(&self, leader: &ActiveLeader) -> Result<String, Status> {
+    /// Describes what a stored plan waits for. Once it is carried out, describes the regions that are still being
+    /// opened, and warns of recovered ones that stay closed.
+    async fn progress(&self, leader: &ActiveLeader) -> Result<RecoverResponse, Status> {
         let stored = self
             .store
             .get(&self.keys.recovery())
@@ -197,20 +198,40 @@ impl Recoverer {
         if stored.and_then(|stored| record::decode::<RecoveryRecord>(&stored).ok()?.rebuild).is_some() {
             let status = leader.recovery().status();
             let error = Some(status.error.clone()).filter(|error| !error.is_empty());
-            return Ok(error
-                .or(status.pending.clone())
-                .unwrap_or_else(|| "waiting for the next leader".to_owned()));
+            let pending =
+                error.or(status.pending.clone()).unwrap_or_else(|| "waiting for the next leader".to_owned());
+            return Ok(RecoverResponse { pending, ..RecoverResponse::default() });
         }
-        let (now, mut opening) = (leader.clock().now(), 0_usize);
-        for entry in leader.nodes().iter().filter(|entry| leader.nodes().is_alive(entry, now)) {
-            let is_stuck = |id| entry.failure(id).is_some() || entry.lacks_data_of(id);
-            let regions =
-                entry.regions.iter().filter(|(id, route)| !route.awaits_recovery() && !is_stuck(**id));
-            opening = opening.saturating_add(
-                regions.filter(|(id, _)| !leader.nodes().is_leased(&entry, **id, now)).count(),
-            );
+        let (now, nodes) = (leader.clock().now(), leader.nodes());
+        let live = || nodes.iter().filter(|entry| nodes.is_alive(entry, now));
+        let storages: BTreeSet<Arc<str>> = live().map(|entry| Arc::clone(&entry.storage)).collect();
+        let (mut opening, mut closed) = (0_usize, BTreeMap::new());
+        for entry in live() {
+            for (id, route) in entry.regions.iter().filter(|(id, _)| !nodes.is_leased(&entry, **id, now)) {
+                let is_own = is_recovered(route.epoch) && !entry.is_sidecar(entry.key());
+                match why_closed(leader, &entry, *id, is_own) {
+                    Some(why) => drop(closed.insert(*id, why)),
+                    None if route.awaits_recovery() => {}
+                    // A region moves by itself from a datanode that still runs on the former storage.
+                    None if entry.lacks_data_of(*id)
+                        && !(is_own && storages.contains(entry.storage_of(*id))) => {}
+                    None if entry.failure(*id).is_some() && !is_own => {}
+                    None => opening = opening.saturating_add(1),
+                }
+            }
         }
-        Ok(if opening == 0 { String::new() } else { format!("opening {}", format_count(opening, "region")) })
+        let warning = |(id, why)| {
+            format!("{} cannot be served, such as region {id}: {why}", format_count(closed.len(), "region"))
+        };
+        Ok(RecoverResponse {
+            pending: if opening == 0 {
+                String::new()
+            } else {
+                format!("opening {}", format_count(opening, "region"))
+            },
+            warnings: Vec::from_iter(closed.first_key_value().map(warning)),
+            ..RecoverResponse::default()
+        })
     }
 
     /// Returns the storages of the datanodes that belong to another installation.
@@ -293,6 +314,24 @@ impl Recoverer {
         }
         Ok(RecoverResponse { installation, ..plan.response })
     }
+}
+
+/// Returns why a region that a recovery should have opened stays closed. `is_own` means that a recovery or a restore
+/// has adopted it.
+fn why_closed(leader: &ActiveLeader, node: &Node, region: RegionId, is_own: bool) -> Option<String> {
+    let status = leader.recovery().status();
+    let known = status
+        .behind
+        .get(&region)
+        .filter(|_| !node.lacks_data_of(region))
+        .or(status.held.get(&region))
+        .cloned();
+    drop(status);
+    let now = leader.clock().now();
+    let quarantined = || leader.quarantine().quarantined(node, region, now).map(|it| it.describe(now));
+    let failing =
+        || Some(node.failure(region).filter(|it| now.since(it.since) > OPEN_TIMEOUT)?.why.to_string());
+    known.or_else(|| is_own.then(|| quarantined().or_else(failing)).flatten())
 }
 
 fn only_installation(offers: &[Offer]) -> Result<u64, Status> {

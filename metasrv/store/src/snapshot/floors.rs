@@ -30,7 +30,7 @@ use crate::schema::keys::Keys;
 /// Margins by which a restore raises the term counter, the epochs and the region id counter. The module
 /// documentation explains the values.
 const TERM_MARGIN: u64 = metasrv_core::recovery::RESTORE_TERM_MARGIN;
-const EPOCH_MARGIN: u64 = 1_000_000;
+const EPOCH_MARGIN: u64 = metasrv_core::recovery::RESTORE_EPOCH_MARGIN;
 const REGION_ID_MARGIN: u64 = 1_000_000;
 
 /// Highest term that a restore may set. A term forms the upper half of 64-bit ids.

@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use metasrv_base::format::{format_count, format_list};
-use metasrv_core::catalog::{Entry, Index, drop_epoch};
+use metasrv_core::catalog::{Entry, Index, UNBOUND, drop_epoch};
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::keyspace::check_name;
-use metasrv_core::recovery::{Claim, Owner, Span, partition};
+use metasrv_core::recovery::{Claim, Owner, Span, is_recovered, partition};
 use metasrv_leader::ControlError;
 use metasrv_proto::admin::{
     KeyRange, Rebuild, RecoverRequest, RecoverResponse, RecoveredKeyspace, RecoveredStorage,
@@ -63,6 +63,8 @@ pub struct KnownRoute {
     pub storage: Arc<str>,
     /// Id of the region's keyspace.
     pub keyspace: Option<u64>,
+    /// The route's epoch.
+    pub epoch: Epoch,
     /// The newest epoch that the region is known to have served, or 0.
     pub served: Epoch,
     /// Whether an open has found the storage behind.
@@ -78,6 +80,8 @@ pub struct Plan {
     pub rebuild: Rebuild,
     /// Drops that only the metadata knows, with the storages that lack them.
     pub drops: Vec<(String, Entry)>,
+    /// [`Metadata::complete_region_id`], or 0 if a storage may have the regions of another installation.
+    complete_region_id: u64,
 }
 
 impl Plan {
@@ -178,7 +182,8 @@ pub fn dropped_regions(listing: &StorageListing, catalog: &Index) -> BTreeSet<Re
 /// Plans the recovery.
 ///
 /// # Errors
-/// The request names a keyspace that cannot be brought back, or has an invalid name.
+/// The request names a keyspace that cannot be brought back, or has an invalid name. Or new regions would open the
+/// data of earlier ones.
 pub fn plan(
     contents: &[StorageContent],
     known: &Metadata,
@@ -187,6 +192,13 @@ pub fn plan(
     let mut plan = Plan::default();
     plan.rebuild.reason.clone_from(&request.reason);
     plan_adoptions(contents, known, &mut plan);
+    plan.complete_region_id = known.complete_region_id;
+    for content in contents.iter().filter(|content| content.catalog.iter().any(|word| word == UNBOUND)) {
+        refuse_new_regions(content, known)?;
+        if !plan.rebuild.adoptions.values().any(|id| *id == content.id) {
+            plan.complete_region_id = 0;
+        }
+    }
     let catalog = Index::new(contents.iter().flat_map(|content| &content.catalog));
     let mut stored = stored_keyspaces(contents);
     check_names(&stored, known, request)?;
@@ -214,6 +226,31 @@ pub fn plan(
         plan.rebuild.storages.push(content.id.clone());
     }
     Ok(plan)
+}
+
+/// Fails if regions were created on a storage that has lost the record of its installation. Their ids may be those of
+/// stored regions, whose data they would open once the storage is bound.
+fn refuse_new_regions(content: &StorageContent, known: &Metadata) -> Result<(), ControlError> {
+    let is_new = |route: &KnownRoute| {
+        *route.storage == content.id && route.served.0 == 0 && !is_recovered(route.epoch)
+    };
+    let name = |(id, route): (&RegionId, &KnownRoute)| match route
+        .keyspace
+        .and_then(|id| known.keyspaces.get(&id))
+    {
+        Some(keyspace) => format!("keyspace {keyspace}"),
+        None => format!("region {id}"),
+    };
+    let new: BTreeSet<String> = known.routes.iter().filter(|(_, route)| is_new(route)).map(name).collect();
+    if new.is_empty() {
+        return Ok(());
+    }
+    Err(ControlError::Refused(format!(
+        "storage {} has the regions of an earlier installation, and new ones were created on it. These have never \
+         opened, and hold no data: {}. Drop them, and run `metactl recover` again",
+        content.id,
+        format_list(new)
+    )))
 }
 
 fn check_names(
@@ -321,7 +358,7 @@ fn plan_keyspace(
     if given.is_none() && catalog.is_keyspace_dropped(id, stored.newest_epoch()) {
         return row("dropped", None, String::new());
     }
-    if given.is_none() && stored.homes.keys().all(|region| region.0 <= known.complete_region_id) {
+    if given.is_none() && stored.homes.keys().all(|region| region.0 <= plan.complete_region_id) {
         let entry = Entry::KeyspaceDropped(id, drop_epoch(stored.newest_epoch()));
         let storages: BTreeSet<&str> = stored.homes.values().copied().collect();
         plan.drops.extend(storages.into_iter().map(|storage| (storage.to_owned(), entry.clone())));
@@ -387,7 +424,7 @@ fn plan_other_regions(contents: &[StorageContent], catalog: &Index, known: &Meta
             if catalog.is_region_dropped(*id, epoch) {
                 continue;
             }
-            if id.0 <= known.complete_region_id {
+            if id.0 <= plan.complete_region_id {
                 plan.drops.push((content.id.clone(), Entry::RegionDropped(*id, drop_epoch(epoch))));
             } else {
                 let count = homes.entry(*id).or_default();

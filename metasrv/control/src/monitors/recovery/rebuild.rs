@@ -142,6 +142,7 @@ fn read_metadata(leader: &Leader, states: &StorageStates) -> Metadata {
             let known = KnownRoute {
                 storage: Arc::clone(storage_of(&entry, route)),
                 keyspace: route.range().map(|range| range.keyspace_id()),
+                epoch: route.epoch,
                 served: entry.served_of(*id).unwrap_or_default().epoch,
                 is_behind: behind.contains(id),
             };

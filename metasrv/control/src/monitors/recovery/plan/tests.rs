@@ -69,10 +69,36 @@ fn a_store_that_was_never_restored_knows_its_drops() {
 }
 
 #[test]
+fn the_regions_of_an_unbound_storage_are_not_taken_for_new_or_dropped_ones() {
+    let contents = [storage("s", &[(1, 1, 1, "", "")], &["1-name-1-a", UNBOUND])];
+    let mut known = Metadata { complete_region_id: 1, ..Metadata::default() };
+    assert_eq!(actions(&contents, &known, &RecoverRequest::default()), ["a:recover"]);
+    known.keyspaces.insert(1, "new".to_owned());
+    for (epoch, is_refused) in [(3, true), (1_000_002, false)] {
+        let route = KnownRoute {
+            storage: "s".into(),
+            keyspace: Some(1),
+            epoch: Epoch(epoch),
+            served: Epoch(0),
+            is_behind: false,
+        };
+        known.routes.insert(RegionId(1), route);
+        let refusal =
+            plan(&contents, &known, &RecoverRequest::default()).err().map(|error| error.to_string());
+        assert_eq!(refusal.is_some_and(|why| why.contains("keyspace new")), is_refused, "{epoch}");
+    }
+}
+
+#[test]
 fn a_storage_is_adopted_only_if_it_is_behind_or_replaces_an_absent_one() {
     let adoptions = |stored: &str, served: u64, reachable: &[&str]| {
-        let route =
-            KnownRoute { storage: "s".into(), keyspace: Some(1), served: Epoch(served), is_behind: false };
+        let route = KnownRoute {
+            storage: "s".into(),
+            keyspace: Some(1),
+            epoch: Epoch(6),
+            served: Epoch(served),
+            is_behind: false,
+        };
         let known = Metadata {
             keyspaces: [(1, "a".to_owned())].into(),
             routes: [(RegionId(1), route)].into(),
