@@ -164,8 +164,8 @@ pub(crate) async fn create(bucket: &Bucket) -> Result<Identity, Error> {
 pub(crate) async fn verify(bucket: &Bucket, id: &str) -> Result<(Identity, UpdateVersion), Error> {
     load(bucket).await?.filter(|(identity, _)| identity.id == id).ok_or_else(|| {
         Error::Invalid(format!(
-            "the bucket was storage {id} when this datanode started, and its object `{PATH}` has since been deleted or replaced. Restore \
-             the bucket, or restart the datanode"
+            "the bucket was storage {id} when this datanode started, and its object `{PATH}` has since been deleted or replaced. If \
+             its data is lost, see docs/operate/backup.md#restore-the-bucket"
         ))
     })
 }

@@ -37,6 +37,9 @@ const IDLE_FLUSH_DELETES: u64 = 16;
 /// The bucket is probed after this time without an answer.
 const PROBE_AFTER: Duration = Duration::from_secs(30);
 
+/// The time between two reads of the identity of a storage that has never had a region.
+const NEW_STORAGE_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The interval at which a missing table is looked for again, because a backup may have restored it.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -99,6 +102,18 @@ pub(crate) async fn run(node: Weak<Node>) {
                 finish(&node, &region, (lane, job, created), result);
                 drop(slot);
             });
+        }
+    }
+}
+
+/// Notices a restore into a storage that has never had a region, such as the one that datanodes create in an erased prefix.
+pub(crate) async fn watch_new_storage(node: Weak<Node>) {
+    loop {
+        sleep(NEW_STORAGE_INTERVAL).await;
+        let Some(node) = node.upgrade() else { return };
+        let is_bound = node.installation.lock().await.is_some();
+        if is_bound || node.verify_presence().await.is_ok_and(|identity| identity.installation.is_some()) {
+            return;
         }
     }
 }

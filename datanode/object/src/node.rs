@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use datanode::{Epoch, NotWritable, RegionAliveKeeper, RegionId, StorageOrigin};
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
 use crate::bucket::Bucket;
 use crate::engine::Engines;
 use crate::error::Error;
 use crate::follower::Followers;
-use crate::identity;
+use crate::identity::{self, Identity};
 use crate::mutex::lock;
 use crate::options::Options;
 use crate::region::Region;
@@ -37,6 +37,8 @@ pub(crate) struct Node {
     pub keeper: OnceLock<Weak<RegionAliveKeeper>>,
     /// The installation that the storage is known to belong to.
     pub installation: tokio::sync::Mutex<Option<u64>>,
+    /// The finding that the storage was erased or replaced, once there is one.
+    pub replaced: watch::Sender<Option<String>>,
     pub regions: Mutex<BTreeMap<RegionId, Arc<Region>>>,
     pub followers: Mutex<Followers>,
     /// The number of opens of an existing database, and of followers that began to load one.
@@ -69,6 +71,16 @@ impl Node {
             *known = Some(installation);
         }
         Ok(())
+    }
+
+    /// Verifies the storage's identity where no region's record shows that the storage is still there. Sets
+    /// [`Node::replaced`] if it is not.
+    pub async fn verify_presence(&self) -> Result<Identity, Error> {
+        let verified = identity::verify(self.bucket(), &self.stored_id).await;
+        if let Err(Error::Invalid(why)) = &verified {
+            self.replaced.send_replace(Some(why.clone()));
+        }
+        Ok(verified?.0)
     }
 
     /// Gives up the region, so that metasrv assigns it a new epoch on this or another node.

@@ -29,7 +29,7 @@ use crate::records::{self, MAX_CONFLICTS, Swap, Versioned};
 use crate::region::{Claim, Region};
 use crate::salvage::{self, Damage};
 use crate::served::{self, Required};
-use crate::{engine, identity, sizes, take_over};
+use crate::{engine, sizes, take_over};
 
 /// The time for which the results of [`prepare`] are used. They include the check for gaps in the log, which a follower that is
 /// promoted hours later must repeat.
@@ -296,10 +296,8 @@ async fn check_presence(
     // No process can have opened the region before the first epoch.
     if stored.version.is_none() && request.epoch > Epoch(1) {
         let folder = format!("{}/{}", engine::FOLDER, region.id).into();
-        let (verified, listed) = tokio::join!(
-            identity::verify(node.bucket(), &node.stored_id),
-            node.bucket().list_with_delimiter(Some(&folder))
-        );
+        let (verified, listed) =
+            tokio::join!(node.verify_presence(), node.bucket().list_with_delimiter(Some(&folder)));
         verified?;
         let databases = listed?.common_prefixes;
         // Another opener may have created the record and a database since our read. The swap then fails.

@@ -15,7 +15,7 @@ use datanode::{
 };
 use metasrv_core::recovery::is_recovered;
 use tokio::runtime::{Handle, Runtime};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 
 use crate::bucket::Bucket;
 use crate::clock::EngineClock;
@@ -149,12 +149,16 @@ async fn start(
         queue_room: Arc::new(Semaphore::new(queue_bytes)),
         keeper: OnceLock::new(),
         installation: tokio::sync::Mutex::default(),
+        replaced: watch::Sender::new(None),
         regions: Default::default(),
         followers: Default::default(),
         loads: Default::default(),
     });
     tokio::spawn(maintenance::run(Arc::downgrade(&node)));
     tokio::spawn(maintenance::probe(Arc::downgrade(&node)));
+    if identity.installation.is_none() {
+        tokio::spawn(maintenance::watch_new_storage(Arc::downgrade(&node)));
+    }
     Ok((node, report.warnings))
 }
 
@@ -204,6 +208,14 @@ impl ObjectRegions {
     /// Describes the current outage of the bucket, if there is one.
     pub fn outage(&self) -> Option<String> {
         self.node.bucket().health().outage()
+    }
+
+    /// Waits until the storage is found erased or replaced, as by a restore, and returns the finding. No region can open
+    /// from then on, so connect again.
+    pub async fn replaced(&self) -> String {
+        let mut finding = self.node.replaced.subscribe();
+        // The node owns the sender, so the channel stays open.
+        finding.wait_for(Option::is_some).await.ok().and_then(|it| it.clone()).unwrap_or_default()
     }
 
     /// Returns how often this process has opened an existing database for writing, or begun to load one as a follower.

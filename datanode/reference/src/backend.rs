@@ -51,6 +51,11 @@ pub trait Backend: RegionServer {
         None
     }
 
+    /// Waits until the storage is found erased or replaced, so that only a new process can use it. Returns the finding.
+    async fn replaced(&self) -> String {
+        std::future::pending().await
+    }
+
     /// Returns the last write guard of a region, even if expired. Only for `--write-without-right`.
     fn stale_guard(&self, _region: RegionId) -> Option<WriteGuard> {
         None

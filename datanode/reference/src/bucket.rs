@@ -192,6 +192,10 @@ impl Backend for ObjectRegions {
         ObjectRegions::outage(self)
     }
 
+    async fn replaced(&self) -> String {
+        ObjectRegions::replaced(self).await
+    }
+
     fn attach(&self, keeper: &Arc<RegionAliveKeeper>) {
         ObjectRegions::attach(self, keeper);
     }

@@ -384,7 +384,7 @@ async fn run(
     let (health, health_service) = tonic_health::server::health_reporter();
     health.set_service_status("", ServingStatus::Serving).await;
     let metrics = http.map(|http| metrics::start(http, Arc::clone(task.keeper()), settings.port_tls.clone()));
-    let key_value = KeyValueService::new(node, regions, Arc::clone(task.keeper()))
+    let key_value = KeyValueService::new(node, Arc::clone(&regions), Arc::clone(task.keeper()))
         .with_warm_up_limit(WarmUpLimit::start(Arc::clone(&task), settings.warm_up_limit))
         .with_metrics(metrics.transpose()?);
     let key_value = Arc::new(key_value);
@@ -408,6 +408,11 @@ async fn run(
                 }
                 TaskEnd::Failed(why) => Err(why.into()),
             },
+            why = regions.replaced() => {
+                // The notice keeps the leader from blaming the exit on a region.
+                let _ = task.shutdown(REQUEST_DRAIN_TIMEOUT).await;
+                break Err(why.into());
+            }
             result = &mut server => break result.map_err(|error| format!("the gRPC server failed: {error}").into()),
             result = &mut remember, if !remembered => match result {
                 Ok(()) => remembered = true,

@@ -15,7 +15,7 @@ use super::transfer::{CONCURRENT_OBJECTS, CONCURRENT_TABLES, Meter, persist, rea
 use super::{BackupOptions, BackupReport, list, open_existing, unusable};
 use crate::bucket::Bucket;
 use crate::error::Error;
-use crate::identity::{self, Marker};
+use crate::identity::{self, Identity, Marker};
 use crate::location::Location;
 use crate::{check, engine, records};
 
@@ -32,7 +32,8 @@ pub async fn verify_backup(source: &Location, options: &BackupOptions) -> Result
     Ok(index.report(0))
 }
 
-/// Restores a backup from `source` to `destination`, which must have no regions. No datanode may use the destination meanwhile.
+/// Restores a backup from `source` to `destination`, which must have no regions. No datanode that has opened a region there may
+/// still run.
 ///
 /// # Errors
 /// As for [`verify_backup`], and if the destination is in use or fails. The next call continues with the objects that were copied.
@@ -86,17 +87,21 @@ async fn open_backup(source: &Location, options: &BackupOptions) -> Result<(Buck
 
 /// Checks and marks the destination. Returns the objects that an interrupted restore of this backup has written.
 async fn prepare(bucket: &Bucket, location: &Location, index: &Index) -> Result<BTreeSet<String>, Error> {
-    let marker =
-        read_text(bucket, identity::PATH).await?.and_then(|text| serde_json::from_str::<Marker>(&text).ok());
-    let found: Vec<ObjectMeta> =
-        [list(bucket, records::FOLDER).await?, list(bucket, engine::FOLDER).await?].concat();
+    let text = read_text(bucket, identity::PATH).await?;
+    let marker = text.as_deref().and_then(|text| serde_json::from_str::<Marker>(text).ok());
+    let records = list(bucket, records::FOLDER).await?;
+    let is_unused =
+        |text: &str| serde_json::from_str::<Identity>(text).is_ok_and(|it| it.installation.is_none());
+    // Datanodes keep writing to an erased prefix for a moment. No record names those objects.
+    let is_erased = records.is_empty() && text.as_deref().is_none_or(is_unused);
+    let found: Vec<ObjectMeta> = [records, list(bucket, engine::FOLDER).await?].concat();
     let refuse = |what: &str| {
         Err(Error::Invalid(format!("it holds {what}. Restore to an empty prefix, or empty this one")))
     };
     let is_resumed = match marker {
         Some(Marker::BackupsOf(_)) => return refuse("backups"),
         Some(Marker::Restoring(name)) => name == index.name,
-        None if found.is_empty() => false,
+        None if found.is_empty() || is_erased => false,
         None => return refuse("regions"),
     };
     check::check_sequentially(bucket, location).await?;

@@ -126,7 +126,7 @@ pub(super) async fn restore(flags: RestoreFlags) -> Result<(), CommandFailure> {
             .await
             .map_err(naming("--from", &source))?;
         format!(
-            "Restored backup {}.\nStart the datanodes on {destination}, and run: metactl recover\n",
+            "Restored backup {}.\nOnce the datanodes run on {destination}, adopt it with: metactl recover\n",
             describe(&report)
         )
     };

@@ -16,6 +16,9 @@ use crate::setup::plan::Service;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The words with which `datanode health --ready` reports another storage. No wait changes that.
+const STORAGE_CHANGED: &str = "has another storage than before";
+
 /// Returns the units that are enabled with `service`.
 fn units(service: Service) -> impl Iterator<Item = &'static str> {
     let timer = match service {
@@ -98,13 +101,18 @@ async fn wait<T>(
     probe: impl AsyncFn() -> Result<T, String>,
 ) -> Result<(), Failure> {
     while let Err(why) = probe().await {
-        if Instant::now() >= deadline {
-            let unit = service.unit();
-            return Err(Failure::new(Exit::TimedOut, format!("{unit} is not ready: {why}")).with_advice(
-                format!("Fix the error that `journalctl -u {unit}` shows, and run this command again."),
-            ));
-        }
-        sleep(POLL_INTERVAL).await;
+        let unit = service.unit();
+        let advice = match why.contains(STORAGE_CHANGED) {
+            true => "If the change is intended, install the other hosts, and run `metactl recover`. Then run this command \
+                     again on each."
+                .to_owned(),
+            false if Instant::now() < deadline => {
+                sleep(POLL_INTERVAL).await;
+                continue;
+            }
+            false => format!("Fix the error that `journalctl -u {unit}` shows, and run this command again."),
+        };
+        return Err(Failure::new(Exit::TimedOut, format!("{unit} is not ready: {why}")).with_advice(advice));
     }
     Ok(())
 }
