@@ -101,7 +101,7 @@ pub async fn backup(
     let id_of_copy = persist(&from, || identity::id_of_copy(&from, source, &id, false)).await;
     // A damaged `homes/ID` must not prevent a backup.
     let storage_id = id_of_copy.ok().flatten().unwrap_or_else(|| id.clone());
-    let to = Bucket::open(destination).map_err(|error| unusable(destination, &error))?;
+    let to = Bucket::open_for_transfers(destination).map_err(|error| unusable(destination, &error))?;
     claim_destination(&to, &id).await.map_err(|error| unusable(destination, &error))?;
     let mut copier = Copier::new(from.clone(), to.clone(), options).await?;
     let mut cuts = Cuts::new(from.clone(), options.without_regions.clone());
@@ -133,7 +133,7 @@ pub async fn backup(
 fn open_existing(location: &Location) -> Result<Bucket, Error> {
     let bucket = match location.is_missing_directory() {
         true => Err(Error::Invalid("the directory does not exist".to_owned())),
-        false => Bucket::open(location),
+        false => Bucket::open_for_transfers(location),
     };
     bucket.map_err(|error| unusable(location, &error))
 }

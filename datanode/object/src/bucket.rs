@@ -38,6 +38,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Both limits grow by one second for this many bytes.
 const SLOWEST_BYTES_PER_SECOND: u64 = 512 << 10;
 
+/// A backup's copies share a link that may be slow, so each gets this many times as long, and at most as long as for this size.
+/// That is an hour for the largest table.
+const TRANSFER_SLOWDOWN: u64 = 128;
+const MAX_TRANSFER_BYTES: u64 = 3_600 * SLOWEST_BYTES_PER_SECOND;
+
 /// The size that is assumed for a listing or a whole log object.
 const UNKNOWN_BYTES: u64 = 8 << 20;
 
@@ -68,6 +73,8 @@ pub(crate) struct Bucket {
     health: Arc<Health>,
     /// Whether a request that has no answer is sent a second time.
     resends: bool,
+    /// Whether the time limit of a body allows for a slow link.
+    is_for_transfers: bool,
     /// Whether the server needs the ETag of `If-Match` without quotes.
     bare_etags: Arc<AtomicBool>,
     /// The number of the last log object with writes that this handle has stored.
@@ -94,12 +101,27 @@ impl Bucket {
             store: location.store()?,
             health: Arc::default(),
             resends: location.is_s3(),
+            is_for_transfers: false,
             bare_etags: Arc::default(),
             last_log: Arc::default(),
             cancelled: watch::Sender::new(false),
             log_write: Arc::default(),
             private_path: Arc::default(),
         })
+    }
+
+    /// Builds a client for a backup or a restore. It never sends a request twice at once, and waits long for a body.
+    pub fn open_for_transfers(location: &Location) -> Result<Bucket, crate::Error> {
+        Ok(Bucket { resends: false, is_for_transfers: true, ..Bucket::open(location)? })
+    }
+
+    /// Returns the size from which the time limit of a body of `bytes` is computed.
+    fn weigh(&self, bytes: u64) -> u64 {
+        if self.is_for_transfers {
+            bytes.saturating_mul(TRANSFER_SLOWDOWN).min(MAX_TRANSFER_BYTES)
+        } else {
+            bytes
+        }
     }
 
     /// Returns a handle that is cancelled independently of this one.
@@ -152,7 +174,7 @@ impl Bucket {
         payload: &PutPayload,
         options: &PutOptions,
     ) -> Result<PutResult> {
-        let (bytes, mut attempt) = (payload.content_length() as u64, 1);
+        let (bytes, mut attempt) = (self.weigh(payload.content_length() as u64), 1);
         loop {
             let send = || self.store.put_opts(path, payload.clone(), options.clone());
             match self.call(Access::Write, bytes, self.resend_if_silent(bytes, send)).await {
@@ -311,6 +333,14 @@ impl Bucket {
     }
 }
 
+/// Reads the body of a response into memory.
+async fn with_body(found: GetResult) -> Result<GetResult> {
+    let (meta, range) = (found.meta.clone(), found.range.clone());
+    let (attributes, extensions) = (found.attributes.clone(), found.extensions.clone());
+    let payload = GetResultPayload::Stream(stream::iter([Ok(found.bytes().await?)]).boxed());
+    Ok(GetResult { payload, meta, range, attributes, extensions })
+}
+
 /// Returns the number in the name of a log object or a manifest.
 pub(crate) fn number(path: &Path) -> Option<u64> {
     path.filename()?.split('.').next()?.parse().ok()
@@ -374,16 +404,16 @@ impl ObjectStore for Bucket {
             _ if is_log(path) && !is_head => UNKNOWN_BYTES,
             _ => 0,
         };
+        if self.is_for_transfers && !is_head {
+            let found = self.call(Access::Read, bytes, self.store.get_opts(path, options)).await?;
+            return self
+                .call(Access::Read, self.weigh(found.range.end - found.range.start), with_body(found))
+                .await;
+        }
         // The body is read here, so that the time limit covers it.
         let send = || async {
-            let mut result = self.store.get_opts(path, options.clone()).await?;
-            if !is_head {
-                let (meta, range) = (result.meta.clone(), result.range.clone());
-                let (attributes, extensions) = (result.attributes.clone(), result.extensions.clone());
-                let payload = GetResultPayload::Stream(stream::iter([Ok(result.bytes().await?)]).boxed());
-                result = GetResult { payload, meta, range, attributes, extensions };
-            }
-            Ok(result)
+            let found = self.store.get_opts(path, options.clone()).await?;
+            if is_head { Ok(found) } else { with_body(found).await }
         };
         // The size of a whole log object is only an upper bound, so it does not delay the repetition.
         let expected = if options.range.is_some() { bytes } else { 0 };

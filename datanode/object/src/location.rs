@@ -250,7 +250,7 @@ impl Location {
         // `Bucket` sets the time limits, and its callers retry.
         let retry =
             RetryConfig { max_retries: 2, retry_timeout: Duration::from_secs(2), ..RetryConfig::default() };
-        let builder = builder.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "10m");
+        let builder = builder.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "2h");
         Ok(builder.with_retry(retry).with_conditional_put(S3ConditionalPut::ETagMatch))
     }
 

@@ -43,7 +43,7 @@ pub async fn restore(
     options: &BackupOptions,
 ) -> Result<BackupReport, Error> {
     let (from, index) = open_backup(source, options).await?;
-    let to = Bucket::open(destination).map_err(|error| unusable(destination, &error))?;
+    let to = Bucket::open_for_transfers(destination).map_err(|error| unusable(destination, &error))?;
     let present = prepare(&to, destination, &index).await.map_err(|error| unusable(destination, &error))?;
     let meter = Meter::new(options);
     let lacking = index.objects.iter().filter(|entry| !present.contains(&entry.path)).cloned().collect();

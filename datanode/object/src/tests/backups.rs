@@ -236,6 +236,32 @@ async fn an_interrupted_backup_or_restore_is_not_taken_for_a_whole_one_and_can_b
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_backup_over_a_slow_link_sends_each_object_once() {
+    let (world, backups) = (World::new(), World::new());
+    let a = world.process().await;
+    a.open(1, 1, "", "").await;
+    a.write(1, 1, vec![Change::put(b"large", vec![7; 730 << 10])]).await.unwrap();
+    let large: Vec<String> =
+        world.sizes("db").await.into_iter().filter(|it| it.1 > 700 << 10).map(|it| it.0).collect();
+    let (link, slow) =
+        (FaultyStore::new(backups.store.clone()), large[0].rsplit('/').next().unwrap().to_owned());
+    // At 1 Mbit/s, one of 16 such copies takes a minute and a half.
+    link.set_hook(move |request| {
+        let is_slow =
+            request.method == "PUT" && request.path.contains("/wal/") && request.path.ends_with(&slow);
+        async move {
+            sleep(Duration::from_secs(if is_slow { 96 } else { 0 })).await;
+            Verdict::Pass
+        }
+    });
+    let began = Instant::now();
+    backup(&world.location(), &Location::from_store(Arc::new(link.clone())), &BackupOptions::default())
+        .await
+        .unwrap();
+    assert_eq!(began.elapsed().as_secs() / 96, 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn damage_and_mistaken_places_are_named() {
     let (world, backups, mut options) = (quick_world(), World::new(), BackupOptions::default());
     filled(&world).await.crash();

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use datanode::RegionId;
 use datanode_object::{BackupOptions, BackupProgress, BackupReport, Location};
+use rustix::fs::Mode;
 use tokio::time::Instant;
 
 use super::commands::{location, mib};
@@ -78,6 +79,7 @@ pub(super) async fn backup(flags: BackupFlags) -> Result<(), CommandFailure> {
     let destination = backup_location("to", (&flags.to, flags.to_endpoint, flags.to_region), &flags.bucket)?;
     // If this fails, the backup runs at the normal priority.
     let _ = rustix::process::nice(NICENESS);
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let mut options = options_with_progress();
     options.verify_all = flags.verify_all;
     options.without_regions = flags.without_region.into_iter().map(RegionId).collect();
@@ -85,6 +87,7 @@ pub(super) async fn backup(flags: BackupFlags) -> Result<(), CommandFailure> {
     let report = datanode_object::backup(&source, &destination, &options)
         .await
         .map_err(naming("--to", &destination))?;
+    close_to_others(&destination);
     let text = format!(
         "Backup {} is complete and verified. Copied {}.\n",
         describe(&report),
@@ -95,6 +98,16 @@ pub(super) async fn backup(flags: BackupFlags) -> Result<(), CommandFailure> {
         eprintln!("note: `metactl doctor` will not know of this backup: {why}");
     }
     Ok(())
+}
+
+/// Keeps other users out of a directory of backups, which an earlier version may have filled with readable files.
+fn close_to_others(place: &Location) {
+    let Some(directory) = place.to_string().strip_prefix("file://").map(str::to_owned) else { return };
+    let closed = rustix::fs::stat(&directory)
+        .and_then(|found| rustix::fs::chmod(&directory, Mode::from_raw_mode(found.st_mode) - Mode::RWXO));
+    if let Err(error) = closed {
+        eprintln!("warning: other users may be able to read earlier backups in {directory}: {error}");
+    }
 }
 
 /// Reports a backup to metasrv, if the command knows a replica.
