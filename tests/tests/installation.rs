@@ -54,7 +54,7 @@ async fn an_emptied_etcd_is_no_new_installation() {
     cluster.connected(&[1, 2]).await;
     cluster.create_regions(4, None).await;
     cluster.all_writable(4, LONG).await;
-    assert_eq!(on_store(&cluster, "snapshot save a.snapshot").await.code, 0);
+    assert_eq!(on_store(&cluster, "snapshot save a.snapshot --scheduled").await.code, 0);
     // What a replica has not seen it cannot miss: all of this may take less than the tenth of a second after which it looks.
     for replica in &cluster.replicas {
         eventually(LONG, "it has seen the installation", async || {
@@ -84,6 +84,11 @@ async fn an_emptied_etcd_is_no_new_installation() {
     unhealthy(&cluster, &["installation_missing", "other_installation", "datanode-1"], &[leader]).await;
     let refused = cluster.replicas[leader].metric("metasrv_heartbeat_refused_total").await.unwrap();
     assert!(refused >= 1.0, "{refused}");
+    on_store(&cluster, "snapshot save b.snapshot --scheduled").await.fails(5, &["nothing was saved"]);
+    std::fs::create_dir(cluster.directory().join("other")).unwrap();
+    let skipped = on_store(&cluster, "snapshot save other/b.snapshot --scheduled").await;
+    assert!(skipped.code == 0 && skipped.said.contains("nothing was saved"), "{skipped:?}");
+    assert!(["b.snapshot", "other/b.snapshot"].iter().all(|file| !cluster.directory().join(file).exists()));
     metactl::on(&cluster, "region create --count 1").await.fails(5, &["snapshot restore", "#give-up-data"]);
 
     for index in 0..2 {

@@ -17,6 +17,10 @@ pub enum SnapshotCommand {
         /// The snapshot file, or `-` for stdout. An existing file is replaced once the new one is complete
         #[arg(value_name = "FILE")]
         file: PathBuf,
+        /// For a timer: save nothing if the store has never had a node or a region, and exit with 5 if the other
+        /// snapshots in the file's directory are of another installation, as after etcd has lost its data
+        #[arg(long)]
+        scheduled: bool,
         /// The metadata store to read.
         #[command(flatten)]
         store: StoreFlags,

@@ -8,6 +8,7 @@
 mod confirm;
 mod contents;
 pub mod restore;
+mod series;
 
 use std::io::{Read as _, Write as _};
 use std::path::Path;
@@ -31,14 +32,16 @@ const STDIO: &str = "-";
 /// Runs a `snapshot` subcommand.
 pub async fn run(command: SnapshotCommand, global: &GlobalArgs) -> Result<(), Failure> {
     match command {
-        SnapshotCommand::Save { file, store } => save(&file, &store, global.output).await,
+        SnapshotCommand::Save { file, scheduled, store } => {
+            save(&file, scheduled, &store, global.output).await
+        }
         SnapshotCommand::Confirm { list_only, why } => confirm::run(global, why.reason, list_only).await,
         SnapshotCommand::Show { file } => show(&file, global.output),
         SnapshotCommand::Restore(args) => restore::restore(&args, global).await,
     }
 }
 
-async fn save(path: &Path, flags: &StoreFlags, format: Format) -> Result<(), Failure> {
+async fn save(path: &Path, is_scheduled: bool, flags: &StoreFlags, format: Format) -> Result<(), Failure> {
     let opened = store::open(flags, IfMissing::Fail).await?;
     print_stderr(&format!("reading all records under {} at one revision", opened.prefix));
     let taken = Snapshot::take(opened.store.as_ref(), &opened.prefix, &opened.source).await;
@@ -50,6 +53,10 @@ async fn save(path: &Path, flags: &StoreFlags, format: Format) -> Result<(), Fai
             "Finish the restore first: run `metactl snapshot restore` again with the same file.",
         ),
     })?;
+    if is_scheduled && !series::is_worth_saving(path, &snapshot)? {
+        print_stderr("nothing was saved, because the installation has never had a node or a region");
+        return Ok(());
+    }
     let file = if path == Path::new(STDIO) {
         write_to_stdout(&snapshot)?;
         "standard output".to_owned()

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use metasrv_base::actor::{self, Actor};
 use metasrv_base::clock::SystemClock;
-use metasrv_base::format::format_count;
-use metasrv_report::text::cell;
+use metasrv_base::format::{format_count, format_list};
+use metasrv_report::text::{Timestamp, cell};
 use metasrv_settings::shell::quote;
 use metasrv_store::snapshot::changes::{self, ChangedKeyspace};
 use metasrv_store::snapshot::file::hex;
@@ -59,6 +59,10 @@ struct RestorePlan {
     dry_run: bool,
     /// A description of the change that the command would make.
     would: String,
+    /// Time at which the snapshot was taken.
+    taken_at: Timestamp,
+    /// Names of the keyspaces in the snapshot.
+    keyspaces: Vec<String>,
     #[serde(flatten)]
     comparison: KeyspaceComparison,
 }
@@ -157,10 +161,21 @@ pub async fn plan(args: &RestoreArgs, format: Format) -> Result<(), Failure> {
         let lines: Vec<&str> = text.trim_start_matches("error: ").lines().map(str::trim).collect();
         KeyspaceComparison::impossible(lines.join(". "))
     });
-    let page = |plan: &RestorePlan, _| {
-        format!("This would {}. Nothing was changed.\n{}", cell(&plan.would), plan.comparison.render())
+    let page = |plan: &RestorePlan, now_ms| {
+        let keyspaces =
+            if plan.keyspaces.is_empty() { "none".to_owned() } else { format_list(&plan.keyspaces) };
+        let facts = render_pairs(&[
+            ("TAKEN", format!("{} ({})", plan.taken_at.format_local(), plan.taken_at.age(now_ms))),
+            ("KEYSPACES", cell(&keyspaces)),
+        ]);
+        format!("This would {}. Nothing was changed.\n{facts}{}", cell(&plan.would), plan.comparison.render())
     };
-    print(&render_value(&RestorePlan { dry_run: true, would, comparison }, page, format)?)
+    let (taken_at, keyspaces) = (Timestamp(snapshot.header.taken_at_ms), changes::keyspace_names(&snapshot));
+    print(&render_value(
+        &RestorePlan { dry_run: true, would, taken_at, keyspaces, comparison },
+        page,
+        format,
+    )?)
 }
 
 /// Compares the snapshot with the store, without changing anything. Fails if it detects running replicas that

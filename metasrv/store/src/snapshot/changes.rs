@@ -101,6 +101,11 @@ pub fn compare(
     Ok(changed.collect())
 }
 
+/// Returns the names of the snapshot's keyspaces, sorted.
+pub fn keyspace_names(snapshot: &Snapshot) -> Vec<String> {
+    keyspaces(&Keys::new(&snapshot.header.prefix), &snapshot.records).into_keys().collect()
+}
+
 struct Keyspace {
     id: u64,
     regions: BTreeSet<u64>,

@@ -144,6 +144,14 @@ impl Snapshot {
         check::check(&keys, &Page { records, revision: self.header.revision })
     }
 
+    /// Returns whether an operator has requested the snapshot's installation with `--new-installation`.
+    pub fn is_requested_installation(&self) -> bool {
+        let saved = self.records.iter().find(|saved| saved.key == "installation");
+        saved
+            .and_then(|saved| decode::<InstallationRecord>(&saved.key, &saved.value))
+            .is_some_and(|it| it.asked_for)
+    }
+
     /// Returns the highest leader term in the snapshot.
     pub fn term(&self) -> Term {
         Term(self.header.high_water_marks.term)
