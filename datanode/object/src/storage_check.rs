@@ -18,8 +18,9 @@ pub const CHECK_FOLDER: &str = "scratch/checks";
 /// The time between two checks of an idle datanode: 259,200 checks in 30 days.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The content of the object. A full bucket may still accept an empty one.
-const CONTENT: &[u8] = &[b'\n'; 1_024];
+/// The content of the object. A full bucket may still accept an empty one, and a path with a wrong MTU one that fits a
+/// jumbo frame.
+const CONTENT: &[u8] = &[b'\n'; 16 << 10];
 
 /// The number of object names for datanodes without an id. It bounds the objects that restarts leave behind.
 const ANONYMOUS_NAMES: u64 = 256;
