@@ -19,6 +19,15 @@ const MIGRATIONS: [&str; 2] = [include_str!("schema/1.sql"), include_str!("schem
 /// The same for `metasrv.additions.version`. Older nodes ignore the additions, so a database may have a higher version.
 const ADDITIONS: [&str; 1] = [include_str!("schema/additions-1.sql")];
 
+/// Takes the place of the first script's `CREATE SCHEMA IF NOT EXISTS`, which needs the right to create schemas even if an
+/// administrator has created this one.
+const CREATE_SCHEMA: &str = "DO $schema$ BEGIN
+        IF to_regnamespace('metasrv') IS NULL THEN CREATE SCHEMA metasrv; END IF;
+    EXCEPTION WHEN insufficient_privilege THEN
+        RAISE insufficient_privilege USING MESSAGE = format(
+            '%s. As an administrator, run: CREATE SCHEMA metasrv AUTHORIZATION %I', SQLERRM, current_user);
+    END $schema$;";
+
 /// Serializes schema changes between nodes that start together. The number is "metasrv" in ASCII.
 const LOCK: &str = "SET LOCAL lock_timeout = '20s'; SET LOCAL client_min_messages = warning; \
                     SELECT pg_advisory_xact_lock(30792297518625398)";
@@ -87,6 +96,7 @@ async fn migrate(pool: &Pool) -> Result<String> {
 /// objects then.
 async fn apply(pool: &Pool, table: &str, scripts: &[&str], version: usize) -> Result<()> {
     for (from, script) in scripts.iter().enumerate().skip(version) {
+        let script = script.replace("CREATE SCHEMA IF NOT EXISTS metasrv;", CREATE_SCHEMA);
         // Another node may have migrated meanwhile.
         let migrate = format!(
             "{LOCK}; DO $migrate$ DECLARE stored integer := 0; BEGIN

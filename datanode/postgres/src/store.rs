@@ -173,7 +173,7 @@ impl Postgres {
                 sleep(max_hold).await;
                 if let Err(Error::Failed(cause)) = Box::pin(self.evict(&victims(), max_hold)).await {
                     return Error::Failed(format!(
-                        "cannot terminate the connection that holds a region's lock; give all nodes the same role. {cause}"
+                        "cannot terminate the connection that holds a region's lock; give all nodes the same login role. {cause}"
                     ));
                 }
             }
@@ -187,11 +187,17 @@ impl Postgres {
 
     /// Terminates the connections that have held the lock of a row that matches `victims` for `max_hold`.
     async fn evict(&self, victims: &str, max_hold: Duration) -> Result<()> {
-        // The functions that raise epochs hold their locks only for their own commit.
+        // The functions that raise epochs hold their locks only for their own commit. A login that has switched to the
+        // tables' owner can see and terminate its own sessions only after it has switched back, and may then lack the
+        // right to read the tables.
         let sql = format!(
-            "SELECT regions.id, holder.pid, pg_terminate_backend(holder.pid) FROM metasrv.regions
-             JOIN pg_stat_activity holder ON holder.backend_xid = regions.xmax
-             WHERE {victims} AND holder.query !~ '^SET TRANSACTION[^;]*; SELECT metasrv[.]'
+            "SELECT set_config('metasrv.locks', coalesce(string_agg(id || ':' || xmax::text, ','), ''), true)
+                 FROM metasrv.regions WHERE {victims};
+             SELECT set_config('role', 'none', true) WHERE NOT pg_has_role('pg_signal_backend', 'USAGE');
+             SELECT split_part(held, ':', 1), holder.pid, pg_terminate_backend(holder.pid)
+             FROM unnest(string_to_array(current_setting('metasrv.locks'), ',')) held
+             JOIN pg_stat_activity holder ON holder.backend_xid::text = split_part(held, ':', 2)
+             WHERE holder.query !~ '^SET TRANSACTION[^;]*; SELECT metasrv[.]'
                  AND coalesce(holder.xact_start < clock_timestamp() - interval '{} ms', true)",
             max_hold.as_millis()
         );
@@ -199,7 +205,7 @@ impl Postgres {
         // The waiting request can finish, and drop this future, before the answer arrives. The task still logs the termination.
         let task = tokio::spawn(async move {
             let Ok(rows) = timeout(EVICT_TIMEOUT, lease.run(&sql)).await else { return Ok(()) };
-            for row in rows? {
+            for row in rows?.iter().filter(|row| row.len() > 1) {
                 let (region, pid) = (row.get(0), row.get(1));
                 tracing::warn!(region, pid, "terminated a connection that held a region's lock");
             }

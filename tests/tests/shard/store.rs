@@ -63,6 +63,39 @@ async fn postgresql_passes_the_fencing_contract_as_a_plain_role_under_any_defaul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_login_that_acts_as_the_owner_takes_a_region_from_a_frozen_node() {
+    let database = Database::start();
+    database.execute("CREATE ROLE app; ALTER DATABASE postgres OWNER TO app").await;
+    for (region, login, inheritance) in [(1, "heir", "INHERIT"), (2, "member", "NOINHERIT")] {
+        database
+            .execute(&format!(
+                "CREATE ROLE {login} LOGIN {inheritance} IN ROLE app; ALTER ROLE {login} SET role = app"
+            ))
+            .await;
+        let url = database.url().replace("postgres@", &format!("{login}@"));
+        let (old, new) =
+            (Postgres::connect(&url, SCHEMA).await.unwrap(), Postgres::connect(&url, SCHEMA).await.unwrap());
+        old.raise(claim(region, 1, 1)).await.unwrap();
+        let frozen = old.begin(claim(region, 1, 1)).await.unwrap();
+        // No timeout of the server ends a statement that is still running.
+        let (slept, raised) =
+            tokio::join!(frozen.execute("SELECT pg_sleep(20)", &[]), new.raise(claim(region, 2, 2)));
+        assert!(slept.is_err() && raised.is_ok(), "{login}: {slept:?} {raised:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_schema_from_the_administrator_is_enough() {
+    let database = Database::start();
+    database.execute("CREATE ROLE svc LOGIN").await;
+    let (url, cure) =
+        (database.url().replace("postgres@", "svc@"), "CREATE SCHEMA metasrv AUTHORIZATION svc");
+    assert_says(Postgres::connect(&url, "").await.map(drop), cure);
+    database.execute(cure).await;
+    Postgres::connect(&url, "").await.unwrap().raise(claim(1, 1, 1)).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_fence_is_prepared_once_and_a_session_that_loses_it_recovers() {
     let (database, mut options) = (Database::start(), Options::default());
     // One connection for transactions.
