@@ -34,6 +34,8 @@ def install(overlay: str) -> float:
     sh(manual("overlays/dev\n").replace("deploy/kubernetes/overlays/dev", overlay))
     seconds = round(time.monotonic() - began, 1)
     print(f"  writable after {seconds} s", flush=True)
+    # The writer addresses regions without key ranges.
+    sh(f"{METACTL} keyspace drop users --yes && {METACTL} region create --count 12 --wait")
     return seconds
 
 
