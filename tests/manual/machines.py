@@ -161,7 +161,8 @@ def page_stages(manual: Manual) -> list[Stage]:
         *pages("operate/backup", "operate/upgrade"),
         ("a bad installation changes nothing", partial(refuse_bad_installs, manual)),
         ("a machine with another name", partial(replace_under_another_name, manual)),
-        ("a power cut", applications.cut_power),
+        ("a power cut with a late bucket", applications.cut_power),
+        ("a lost etcd, and a reboot", applications.lose_etcd_and_reboot),
     ]
     return [*installation, *[(name, partial(then_check, stage)) for name, stage in operation]]
 

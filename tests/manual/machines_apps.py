@@ -95,8 +95,23 @@ class Applications:
             raise Failure(f"the workers poll only {sorted(polled)}")
 
     def cut_power(self) -> None:
-        """Cuts the power of every machine but the operator's."""
+        """Cuts the power of every machine but the operator's. The bucket comes back late, which takes no command."""
         self.manual.network.cut_power([host for host in self.manual.network.machines if host != "workstation"])
+        self.manual.await_cure("the S3 server cannot be reached", None)
         self.manual[BUCKET_HOST].check(START_BUCKET)
         self.manual["workstation"].check("metactl wait --for healthy --timeout 90s")
         self.manual.check_keys()
+
+    def lose_etcd_and_reboot(self) -> None:
+        """After the reboot, no replica knows that an installation is missing. The cure takes one command."""
+        manual, hosts = self.manual, self.manual.network.machines
+        members = [host for host in hosts if manual[host].execute("systemctl is-active metasrv-etcd")[0] == 0]
+        snapshots = manual["db1"].check("systemctl start metasrv-snapshot.service; ls /var/lib/metasrv-snapshots")
+        manual.erase_etcd(members)
+        manual.network.cut_power([host for host in hosts if host not in ("workstation", BUCKET_HOST)])
+        manual.await_cure("installation_missing", "metactl recover")
+        manual["db1"].execute("systemctl start metasrv-snapshot.service")
+        if (now := manual["db1"].check("ls /var/lib/metasrv-snapshots")) != snapshots:
+            raise Failure(f"the timer has changed the snapshots from {snapshots} to {now}")
+        manual["workstation"].check("metactl recover --yes")
+        manual.check_keys()

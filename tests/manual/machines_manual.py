@@ -1,5 +1,6 @@
 """Runs the blocks of manual pages on the machines of tests/manual/machines_hosts.py. machines.py lists the options."""
 
+import json
 import os
 import shutil
 import time
@@ -19,6 +20,8 @@ BUCKET_HOST = "s3.example.com"
 KEYS_PER_PAGE = 8
 WRITER_PREFIX = "writer-"
 TLS_PORTS = [2379, 2380, 3002, 3003, 4001]
+# Parts of commands that discard data.
+DISCARDING = ["accept-loss", "snapshot confirm", "keyspace drop", "--new-installation"]
 UNITS = "metasrv-etcd metasrv datanode"
 
 # The access key is the placeholder of the pages. MinIO takes each directory for a bucket.
@@ -96,6 +99,9 @@ class Manual:
             "check-renewal": self.check_renewal,
             "write-on-trial": self.write_on_trial,
             "lose-etcd": self.lose_etcd,
+            "lose-bucket": self.lose_bucket,
+            "await-recover": partial(self.await_cure, "", "metactl recover"),
+            "check-restored-keys": self.check_keys,
             "read-keys-of-drill": partial(self.read_keys, "spare"),
             "rolling-restart": self.rolling_restart,
         }
@@ -243,6 +249,35 @@ class Manual:
         """Splits a region, so that the snapshot has stale key ranges. Then deletes etcd's data on all machines."""
         self["workstation"].check("metactl keyspace split users --at ada --wait --timeout 90s")
         self.write_keys()
+        self.erase_etcd(CLUSTER)
+
+    def erase_etcd(self, hosts: list[str]) -> None:
         unit = "metasrv-etcd"
         lose = f"systemctl stop --no-block {unit}; systemctl kill -s KILL {unit} || true; systemctl stop {unit}"
-        in_parallel(partial(self[host].check, f"{lose}; rm -r /var/lib/{unit}/member") for host in CLUSTER)
+        in_parallel(partial(self[host].check, f"{lose}; rm -r /var/lib/{unit}/member") for host in hosts)
+
+    def lose_bucket(self) -> None:
+        """Takes a backup, and erases the bucket under a writer."""
+        self.write_keys()
+        self.run_block(self.named["first-backup"])
+        put = f"xargs -I N -P 8 datanode put --keyspace users {WRITER_PREFIX}lost-N N --timeout 2s"
+        self["workstation"].check(f"seq 24 | {put}")
+        self[BUCKET_HOST].check("mv /var/lib/s3/my-bucket/metasrv /var/lib/erased")
+        self["workstation"].execute(f"(seq 24; seq 24) | {put}")
+        self.await_cure("docs/operate/backup.md#restore-the-bucket", None)
+
+    def await_cure(self, phrase: str, command: str | None) -> None:
+        """Waits until `metactl status` shows `phrase`, and offers `command`. None may discard data."""
+
+        def check() -> None:
+            text = " ".join(self["workstation"].execute("metactl status")[1].split())
+            if any(part in text for part in DISCARDING):
+                raise RuntimeError(f"status prints a command that discards data: {text}")
+            document = self["workstation"].execute("metactl status -o json 2>/dev/null")[1]
+            cure = json.loads(document)["cure"] if document.strip() else None
+            if phrase not in text or not cure or cure["command"] != command:
+                raise Failure(f"expected `{phrase}` and the command {command}, but status shows: {text}")
+            if self.verbose:
+                print(text)
+
+        retry(check)
