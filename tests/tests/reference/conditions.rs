@@ -113,10 +113,14 @@ fn as_markdown(remedy: &str, docs: &str) -> String {
             return word.replace(&format!("docs/{link}"), &format!("[how]({docs}{link})"));
         }
         let name = word.trim_end_matches(['.', ',']);
-        let is_code = (name.starts_with("--") && !name.contains('`')) || name.contains("::");
+        let is_code = name.starts_with("--") || name.contains("::");
         if is_code { format!("`{name}`{}", &word[name.len()..]) } else { word.to_owned() }
     };
-    remedy.split(' ').map(format_word).collect::<Vec<_>>().join(" ")
+    let format_text = |text: &str| text.split(' ').map(format_word).collect::<Vec<_>>().join(" ");
+    // Every second part is already code.
+    let format_part =
+        |(index, part): (usize, &str)| if index % 2 == 0 { format_text(part) } else { part.to_owned() };
+    remedy.split('`').enumerate().map(format_part).collect::<Vec<_>>().join("`")
 }
 
 fn section(kind: Kind) -> String {
