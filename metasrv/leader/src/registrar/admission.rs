@@ -57,6 +57,8 @@ pub struct Handshake<'a> {
     pub is_bucket: bool,
     /// Whether the process can use the catalog of its storage.
     pub has_catalog: bool,
+    /// The process's display name if it is a sidecar.
+    pub sidecar_name: Option<&'a str>,
 }
 
 impl Handshake<'_> {
@@ -111,6 +113,10 @@ impl Registrar {
         }
         let recorded = {
             let mut entry = self.nodes.entry(*node).or_default();
+            if entry.holder.current().is_none() {
+                // The event of the join can be written before the process's first report is applied.
+                self.writer.sidecar_names().insert(node, handshake.sidecar_name.map(str::to_owned));
+            }
             let now = self.clock.now();
             if lock_proves_exit(&entry, process, lock) {
                 let ended = entry.holder.current().unwrap_or_default();

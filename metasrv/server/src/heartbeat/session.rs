@@ -52,6 +52,8 @@ pub struct StreamSession {
     pub location: Box<str>,
     /// Id of the storage that the node's storage was copied from.
     pub copy_of: Box<str>,
+    /// The process's display name if it is a sidecar.
+    sidecar_name: Option<Box<str>>,
     /// Whether the node's storage is a bucket.
     pub is_bucket: bool,
     /// Whether the node can use the catalog of its storage.
@@ -106,6 +108,7 @@ impl StreamSession {
             instance: Box::default(),
             location: Box::default(),
             copy_of: Box::default(),
+            sidecar_name: None,
             is_bucket: false,
             has_catalog: false,
             writes_until_refused: None,
@@ -199,6 +202,11 @@ impl StreamSession {
             self.fences = storage.fences && !storage.id.is_empty();
             self.is_bucket = storage.is_bucket;
         }
+        if let Some((info, peer)) = request.info.as_ref().zip(request.peer.as_ref()) {
+            let hosts = [&*info.host, &*info.hostname, &*peer.addr];
+            self.sidecar_name =
+                metasrv_base::format::sidecar_name(&info.keyspaces, &self.storage, hosts).map(Into::into);
+        }
     }
 
     /// Returns what the process has reported on this stream.
@@ -218,6 +226,7 @@ impl StreamSession {
             copy_of: &self.copy_of,
             is_bucket: self.is_bucket,
             has_catalog: self.has_catalog,
+            sidecar_name: self.sidecar_name.as_deref(),
         }
     }
 }
