@@ -121,7 +121,9 @@ async fn the_api_says_what_metactl_and_grpc_say() {
         eventually(LONG, route, async || {
             let mut theirs = on(&cluster, &format!("{line} -o json")).await.document();
             // The console does not read the store for a node.
-            theirs.as_object_mut().map(|fields| fields.remove("stored"));
+            if let Some(fields) = theirs.as_object_mut() {
+                fields.retain(|name, _| !["stored", "stored_error"].contains(&name.as_str()));
+            }
             let ours =
                 if theirs.is_array() { paged(&api, route).await.into() } else { api.get(route).await.1 };
             if covers(&ours, &theirs) { Ok(()) } else { Err(format!("{ours}\n{theirs}")) }
