@@ -54,7 +54,7 @@ impl OverviewClient {
         self.caller.call_leader("list hot regions", Idempotency::Idempotent, call).await
     }
 
-    /// Returns what the metadata store holds for a node. Any replica serves this call.
+    /// Returns a node's records in the metadata store. Any replica serves this call.
     ///
     /// # Errors
     /// [`ClientError`] if no replica can read the store, or if all are too old for this call.

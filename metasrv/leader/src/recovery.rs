@@ -30,7 +30,7 @@ pub struct RecoveryStatus {
     pub error: String,
     /// The warnings in the stored recovery record.
     pub warnings: Vec<String>,
-    /// What the stored plan of a recovery is waiting for. `None` if there is no plan.
+    /// Description of the pending step of a recovery. `None` if no recovery is in progress.
     pub pending: Option<String>,
     /// Whether the store is known never to have been restored or recovered.
     pub is_complete: bool,

@@ -36,7 +36,7 @@ struct NodePage {
     node: NodeRow,
     /// The datanode's five busiest regions, busiest first. Null if no leader responded with the list.
     hot_regions: Option<Vec<HotRegionRow>>,
-    /// What the metadata store holds for the node. Null if it could not be read.
+    /// The node's records in the metadata store. Null if the read failed.
     stored: Option<StoredNode>,
     /// The reason why `stored` is null. Otherwise null.
     stored_error: Option<String>,

@@ -12,7 +12,7 @@ use crate::output::{render_pairs, render_table};
 /// Number of regions whose stats a table lists, unless it is wide.
 const MAX_LISTED_REGIONS: usize = 20;
 
-/// What the metadata store holds for a node.
+/// A node's records in the metadata store: its keys, its lease record and its last batch of stats.
 #[derive(Serialize)]
 pub struct StoredNode {
     /// The node's keys that exist.

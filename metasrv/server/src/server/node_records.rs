@@ -1,4 +1,4 @@
-//! Reads what the metadata store holds for one node.
+//! Reads one node's records from the metadata store.
 
 use metasrv_core::id::{ClusterId, NodeId, NodeKey, Role};
 use metasrv_proto::admin::{ReadNodeRecordsRequest, ReadNodeRecordsResponse, StoredKey};
