@@ -1,4 +1,4 @@
-//! A TCP proxy that can hold, delay and count traffic.
+//! A TCP proxy that can hold, delay, throttle and count traffic.
 //!
 //! While the proxy holds traffic, it still accepts connections. Held requests reach the server after [`Proxy::release`], even if
 //! their sender has given up. These are the late writes that a storage must fence.
@@ -16,6 +16,7 @@ use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
 
 use crate::ports::free_port;
 
@@ -42,12 +43,31 @@ struct State {
     server: watch::Sender<String>,
     held: watch::Sender<Held>,
     delay_ms: AtomicU64,
+    /// The link that all clients share for sending, if its bandwidth is limited.
+    link: std::sync::Mutex<Option<Link>>,
     /// If set, only chunks that contain this text count as requests.
     marker: std::sync::OnceLock<&'static str>,
     connections: AtomicU64,
     requests: AtomicU64,
     writes: AtomicU64,
     sent: AtomicU64,
+}
+
+struct Link {
+    bytes_per_second: u32,
+    /// Time at which the link has carried all chunks so far.
+    free_at: Instant,
+}
+
+impl State {
+    /// Queues a client's chunk on the link, and returns the time at which it has passed.
+    fn queue_on_link(&self, bytes: usize) -> Instant {
+        let mut link = self.link.lock().expect("no holder panics");
+        let Some(link) = link.as_mut() else { return Instant::now() };
+        let time = Duration::from_secs(bytes as u64) / link.bytes_per_second;
+        link.free_at = link.free_at.max(Instant::now()) + time;
+        link.free_at
+    }
 }
 
 /// The proxy. It stops on drop.
@@ -141,6 +161,12 @@ impl Proxy {
         self.state.delay_ms.store(u64::try_from(delay.as_millis()).unwrap_or(u64::MAX), SeqCst);
     }
 
+    /// Limits the rate at which all clients together send.
+    pub fn set_bandwidth(&self, bytes_per_second: u32) {
+        *self.state.link.lock().expect("no holder panics") =
+            Some(Link { bytes_per_second, free_at: Instant::now() });
+    }
+
     /// Returns the number of requests so far.
     pub fn requests(&self) -> u64 {
         self.state.requests.load(SeqCst)
@@ -171,37 +197,39 @@ async fn relay(mut client: TcpStream, state: Arc<State>, mut passage: Passage) -
             Some(marker) => String::from_utf8_lossy(bytes).contains(marker),
             None => is_answered.swap(false, SeqCst),
         };
+        let passed_at = state.queue_on_link(bytes.len());
         if !is_request {
-            return 0;
+            return passed_at;
         }
         state.requests.fetch_add(1, SeqCst);
         state.writes.fetch_add(u64::from(!bytes.starts_with(b"GET") && !bytes.starts_with(b"HEAD")), SeqCst);
-        state.delay_ms.load(SeqCst)
+        passed_at + Duration::from_millis(state.delay_ms.load(SeqCst))
     });
     let responses = copy(from_server, to_client, passage, |_| {
         is_answered.store(true, SeqCst);
-        0
+        Instant::now()
     });
     // A failure of one direction must not discard the bytes that the other still holds.
     let (requests, responses) = tokio::join!(requests, responses);
     requests.and(responses)
 }
 
-/// Copies one direction. `inspect` sees each chunk, and returns its delay in milliseconds. The end of the stream is held too, so
+/// Copies one direction. `inspect` sees each chunk, and returns the time at which to send it. The end of the stream is held too, so
 /// a server keeps the locks of a client that is cut off.
 async fn copy(
     mut from: ReadHalf<'_>,
     mut to: WriteHalf<'_>,
     mut passage: Passage,
-    inspect: impl Fn(&[u8]) -> u64,
+    inspect: impl Fn(&[u8]) -> Instant,
 ) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         let read = from.read(&mut buffer).await;
         passage.wait_until_open().await?;
         let Ok(length @ 1..) = read else { return to.shutdown().await };
-        if let delay @ 1.. = inspect(&buffer[..length]) {
-            tokio::time::sleep(Duration::from_millis(delay)).await;
+        let due = inspect(&buffer[..length]);
+        if due > Instant::now() {
+            sleep_until(due).await;
         }
         to.write_all(&buffer[..length]).await?;
     }

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::process::Stdio;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use datanode::fencing::{self, ServerConnection, TestOptions};
@@ -18,6 +19,7 @@ use metasrv_tests::cluster::Cluster;
 use metasrv_tests::machine;
 use metasrv_tests::metactl::{self, Run};
 use metasrv_tests::object::client::{Keyspace, Writers};
+use metasrv_tests::object::gateway::{Answer, Gateway};
 use metasrv_tests::object::s3::{self, Environment, S3Server};
 use metasrv_tests::object::setup::{Setup, orderly_stop};
 use metasrv_tests::ports::free_port;
@@ -328,6 +330,37 @@ async fn storage_checks_notice_a_hang_and_its_end() {
     assert!(matches!(&listed[..], [one] if one.location.as_ref() == "scratch/checks/7"), "{listed:?}");
     let checked = datanode(&s3::datanode_environment(&server.endpoint(), "checks"), "storage check").await;
     assert_eq!(checked.code, 0, "{checked:?}");
+}
+
+/// The gateway acts like a path with a wrong MTU. One failing region says nothing about its datanode, so the storage check must fail.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_region_leaves_a_datanode_whose_larger_requests_are_dropped() {
+    let Some((server, _directory)) = server().await else { return };
+    let drops = Arc::new(AtomicBool::new(false));
+    let is_dropping = Arc::clone(&drops);
+    let gateway = Gateway::start(server.addr(), None, move |head| {
+        let bytes: usize = head.header("content-length").map_or(0, |length| length.parse().unwrap());
+        if bytes > 1_400 && is_dropping.load(Relaxed) { Answer::Drop } else { Answer::Forward }
+    })
+    .await;
+    let mut setup = Setup::start(&server, "mtu", &[]).await;
+    setup.cluster.datanode(1).process.take().unwrap().terminate(LIMIT).await;
+    setup.cluster.datanode(1).bucket = s3::datanode_environment(&gateway.endpoint, "mtu");
+    setup.cluster.start_datanode(1);
+    setup.cluster.connected(&[1]).await;
+    let keyspace = setup.keyspace("users", []).await.unwrap();
+    keyspace.put("before", &[1; 2_000]).await.unwrap();
+    setup.grow().await;
+    setup.enable_fencing().await.unwrap();
+    assert_eq!(keyspace.locate("before").node_id, 1);
+
+    drops.store(true, Relaxed);
+    eventually(LIMIT, "a put succeeds", async || {
+        keyspace.put_within("after", &[2; 2_000], Duration::from_secs(6)).await.map_err(|it| it.to_string())
+    })
+    .await;
+    assert_ne!(keyspace.locate("after").node_id, 1);
+    assert_eq!(keyspace.get("before").await.unwrap(), Some(vec![1; 2_000]));
 }
 
 /// The last calls fail 5 s after they are sent, so the bucket is away for 15 s. `soak` has the same test with a minute.

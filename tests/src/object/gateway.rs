@@ -43,6 +43,8 @@ pub enum Answer {
     Respond(u16, String),
     /// The server gets it, and its response is never sent.
     Swallow,
+    /// The server never gets it, and no response is sent.
+    Drop,
 }
 
 impl Answer {
@@ -104,6 +106,7 @@ async fn serve(client: impl AsyncRead + AsyncWrite + Unpin, server: &str, rule: 
             );
             client.write_all(response.as_bytes()).await?;
         }
+        Answer::Drop => _ = client.read_u8().await?,
         answer => {
             let mut server = TcpStream::connect(server).await?;
             server.write_all(&[head.0.as_bytes(), b"\r\nconnection: close\r\n\r\n", &body].concat()).await?;
