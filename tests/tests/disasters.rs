@@ -278,9 +278,10 @@ async fn a_copy_is_not_served_beside_its_original(is_bucket: bool) {
         site.stop_datanode(2).await;
         site.start_datanode(2, storage);
         let ready = format!("health --ready --grpc-addr {}", site.cluster.datanode(2).addr());
+        // `metactl install` looks for these words.
         eventually(LIMIT, "the datanode is not ready", async || {
             Some(datanode(&[], &ready).await)
-                .filter(|run| run.code == 1 && run.said.contains("another storage"))
+                .filter(|run| run.code == 1 && run.said.contains("has another storage than before"))
                 .ok_or("not yet")
         })
         .await;

@@ -116,3 +116,21 @@ async fn wait<T>(
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_datanode_on_a_copy_ends_the_wait_and_names_the_recovery() {
+        let began = Instant::now();
+        let deadline = began + Duration::from_secs(120);
+        for (why, advice, ended_at) in
+            [(STORAGE_CHANGED, "`metactl recover`", began), ("is warming up", "journalctl", deadline)]
+        {
+            let probe = async || Err::<(), _>(format!("db1:4001 {why}"));
+            let failure = format!("{:?}", wait(Service::Datanode, deadline, probe).await.unwrap_err());
+            assert!(failure.contains(advice) && Instant::now() == ended_at, "{failure}");
+        }
+    }
+}
