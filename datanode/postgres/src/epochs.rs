@@ -1,6 +1,7 @@
 //! Reads the epochs and serials of many regions with one query, so that strict reads share it.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use datanode::shard::{Error, Result, Serial};
 use datanode::{Epoch, RegionId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
+use tokio_postgres::SimpleQueryRow;
 
 use crate::error::statement_error;
 use crate::pool::Pool;
@@ -39,15 +41,13 @@ impl EpochReader {
             let mut batch = Vec::new();
             // A batch is complete before its query is sent, so no request gets an answer that is older than itself.
             while receiver.recv_many(&mut batch, MAX_REQUESTS).await > 0 {
-                let late = || Error::Retry(format!("PostgreSQL did not respond within {QUERY_TIMEOUT:?}"));
-                let owners = timeout(QUERY_TIMEOUT, query(&pool, &statements, &batch))
-                    .await
-                    .unwrap_or_else(|_| Err(late()));
-                for (region, reply) in batch.drain(..) {
-                    let _ = reply.send(
-                        owners.as_ref().map(|owners| owners.get(&region).copied()).map_err(Error::clone),
-                    );
-                }
+                let late =
+                    |_| Err(Error::Retry(format!("PostgreSQL did not respond within {QUERY_TIMEOUT:?}")));
+                let rows =
+                    timeout(QUERY_TIMEOUT, query(&pool, &statements, &batch)).await.unwrap_or_else(late);
+                // The next query runs while another task replies.
+                let answered = std::mem::take(&mut batch);
+                tokio::spawn(async move { reply(answered, rows) });
             }
         });
         EpochReader(sender)
@@ -62,22 +62,34 @@ impl EpochReader {
     }
 }
 
-async fn query(pool: &Pool, statements: &Statements, batch: &[Request]) -> Result<HashMap<RegionId, Owner>> {
-    let ids: Vec<String> = batch.iter().map(|(region, _)| region.0.cast_signed().to_string()).collect();
+async fn query(pool: &Pool, statements: &Statements, batch: &[Request]) -> Result<Vec<SimpleQueryRow>> {
+    let mut regions: Vec<i64> = batch.iter().map(|(region, _)| region.0.cast_signed()).collect();
+    regions.sort_unstable();
+    regions.dedup();
+    let ids = regions.iter().fold(String::new(), |mut ids, region| {
+        let _ = write!(ids, ",{region}");
+        ids
+    });
     let select = async || {
         let lease = pool.get().await?;
-        let sql = statements.select_epochs(&lease, &ids.join(","));
+        let sql = statements.select_epochs(&lease, ids.trim_start_matches(','));
         lease.run_raw(&sql).await
     };
     let mut result = select().await?;
     if statements.stop_caching_if_stale(&result) {
         result = select().await?;
     }
-    let rows = result.map_err(|error| statement_error(&error))?;
-    let owner = |row| {
+    result.map_err(|error| statement_error(&error))
+}
+
+fn reply(batch: Vec<Request>, rows: Result<Vec<SimpleQueryRow>>) {
+    let owner = |row: &SimpleQueryRow| {
         let process = column::<i64>(row, 2)?.cast_unsigned();
         let owner = Owner { epoch: Epoch(column(row, 1)?), process, serial: serial(row, 3)? };
         Ok((RegionId(column::<i64>(row, 0)?.cast_unsigned()), owner))
     };
-    rows.iter().map(owner).collect()
+    let owners: Result<BTreeMap<RegionId, Owner>> = rows.and_then(|rows| rows.iter().map(owner).collect());
+    for (region, reply) in batch {
+        let _ = reply.send(owners.as_ref().map(|owners| owners.get(&region).copied()).map_err(Error::clone));
+    }
 }

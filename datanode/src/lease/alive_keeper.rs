@@ -164,7 +164,7 @@ impl RegionAliveKeeper {
     /// Returns [`NotWritable`] if the region is not open, has no valid lease, is being moved, or is open as a
     /// candidate.
     pub fn write_guard(&self, region: RegionId) -> Result<WriteGuard, NotWritable> {
-        self.region(region).ok_or(NotWritable::NotOpen(region))?.write_guard()
+        self.open_regions().get(region).ok_or(NotWritable::NotOpen(region))?.write_guard()
     }
 
     /// Returns a guard that can later confirm that a read of the region was not stale. Take it before the
@@ -175,22 +175,7 @@ impl RegionAliveKeeper {
     /// region. Returns [`NotWritable::NotLeased`] if the region has just taken over keys and has not been
     /// writable since.
     pub fn read_guard(&self, region: RegionId) -> Result<ReadGuard, NotWritable> {
-        let open = self.region(region).ok_or(NotWritable::NotOpen(region))?;
-        let (epoch, leased_until) = open.leadership()?;
-        Ok(ReadGuard {
-            region,
-            epoch,
-            taken_at: self.clock.now(),
-            // After writes were stopped, another process may lead the region before this lease expires.
-            leased_until: if self.storage_fences || open.is_stopped() {
-                BootTime::ZERO
-            } else {
-                leased_until
-            },
-            confirmations: Arc::clone(open.confirmations()),
-            server: Arc::clone(&self.server),
-            clock: Arc::clone(&self.clock),
-        })
+        self.open_regions().get(region).ok_or(NotWritable::NotOpen(region))?.read_guard(self.storage_fences)
     }
 
     /// Returns whether the storage rejects writes under older epochs.
@@ -492,7 +477,8 @@ impl RegionAliveKeeper {
                 // `regions` is locked, so a concurrent `stop` is either visible here or finds the inserted
                 // region.
                 let (stopped, writes) = (self.stopped(region), self.write_counter(region, regions.len()));
-                let opening = LeaseInit { options, range, version: regions.next_version(), stopped, writes };
+                let (version, server) = (regions.next_version(), Arc::downgrade(&self.server));
+                let opening = LeaseInit { options, range, version, stopped, writes, server };
                 let open = RegionLeaseHandle::new(region, opening, all, clock);
                 if took_over {
                     open.note_take_over(epoch);

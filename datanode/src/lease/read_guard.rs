@@ -1,19 +1,61 @@
 //! [`ReadGuard`]: confirms after a read that the region had no newer leader, so that the result is not stale.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::time::{BootTime, Clock};
-use tokio::sync::Mutex;
+use tokio::task::coop::consume_budget;
 
+use crate::mutex::lock;
 use crate::region_server::{RegionError, RegionServer};
 
-/// Caches the last query for a region's newest epoch in the storage. The lock lets concurrent reads share one
-/// query.
-#[derive(Default, Debug)]
-pub(crate) struct EpochQueryCache(Mutex<Option<EpochQuery>>);
+/// Queries a region's newest epoch in the storage, and caches the last result.
+///
+/// A guard reaches the server and the clock through this struct, because cloning their `Arc`s in each read would contend between cores.
+pub(crate) struct EpochQueries {
+    /// Weak, because the server may store the lease handle that owns this struct.
+    server: Weak<dyn RegionServer>,
+    clock: Arc<dyn Clock>,
+    latest: Mutex<Option<EpochQuery>>,
+    /// Held during a query, so that concurrent reads share the next one.
+    turn: tokio::sync::Mutex<()>,
+}
+
+impl EpochQueries {
+    pub(crate) fn new(server: Weak<dyn RegionServer>, clock: Arc<dyn Clock>) -> EpochQueries {
+        EpochQueries { server, clock, latest: Mutex::default(), turn: tokio::sync::Mutex::default() }
+    }
+
+    /// Returns the region's newest epoch, from a query that began after `since`.
+    async fn newest(&self, region: RegionId, own: Epoch, since: BootTime) -> Result<Epoch, RegionError> {
+        // A cached epoch below the guard's own predates the raise of the region's epoch, so it needs a new query.
+        let cached = || lock(&self.latest).filter(|query| query.began > since && query.newest >= own);
+        if let Some(query) = cached() {
+            // A loop of reads that never waits would otherwise keep the heartbeats from running.
+            consume_budget().await;
+            return Ok(query.newest);
+        }
+        let _turn = self.turn.lock().await;
+        if let Some(query) = cached() {
+            return Ok(query.newest);
+        }
+        self.query(region).await
+    }
+
+    async fn query(&self, region: RegionId) -> Result<Epoch, RegionError> {
+        let server =
+            self.server.upgrade().ok_or_else(|| RegionError::new("the region server was dropped"))?;
+        let began = self.clock.now();
+        let newest = server.newest_epoch(region).await?;
+        let mut latest = lock(&self.latest);
+        if latest.is_none_or(|latest| latest.began <= began) {
+            *latest = Some(EpochQuery { began, newest });
+        }
+        Ok(newest)
+    }
+}
 
 #[derive(Clone, Copy, Debug)]
 struct EpochQuery {
@@ -52,9 +94,7 @@ pub struct ReadGuard {
     pub(crate) taken_at: BootTime,
     /// Time until which the lease confirms the read. [`BootTime::ZERO`] if no lease can confirm it.
     pub(crate) leased_until: BootTime,
-    pub(crate) confirmations: Arc<EpochQueryCache>,
-    pub(crate) server: Arc<dyn RegionServer>,
-    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) queries: Arc<EpochQueries>,
 }
 
 impl ReadGuard {
@@ -72,7 +112,7 @@ impl ReadGuard {
     /// # Errors
     /// Returns [`NotConfirmed`] if the read may be stale. Do not return its result to the client.
     pub async fn confirm(&self) -> Result<(), NotConfirmed> {
-        self.confirm_since(self.clock.now()).await
+        self.confirm_since(self.queries.clock.now()).await
     }
 
     /// Confirms that the data read is at most `age` stale: it includes every write acknowledged at least
@@ -88,23 +128,21 @@ impl ReadGuard {
 
     /// Confirms the read by the lease, or by a storage query that began after `since`.
     async fn confirm_since(&self, since: BootTime) -> Result<(), NotConfirmed> {
-        if self.clock.now() < self.leased_until {
+        if self.leased_until > BootTime::ZERO && self.queries.clock.now() < self.leased_until {
             return Ok(());
         }
+        self.judge(self.queries.newest(self.region, self.epoch, since).await)
+    }
+
+    /// Like [`confirm`](Self::confirm), but calls the server at once, without waiting for the call of another read. This is faster if
+    /// the server merges concurrent calls itself.
+    pub(crate) async fn confirm_at_once(&self) -> Result<(), NotConfirmed> {
+        self.judge(self.queries.query(self.region).await)
+    }
+
+    fn judge(&self, newest: Result<Epoch, RegionError>) -> Result<(), NotConfirmed> {
         let (region, epoch) = (self.region, self.epoch);
-        let mut latest = self.confirmations.0.lock().await;
-        let newest = match *latest {
-            // A cached epoch below the guard's epoch predates the raise of the region's epoch, so it needs a
-            // new query.
-            Some(EpochQuery { began, newest }) if began > since && newest >= epoch => newest,
-            _ => {
-                let began = self.clock.now();
-                let asked = self.server.newest_epoch(region).await;
-                let newest = asked.map_err(|error| NotConfirmed::Unknown { region, error })?;
-                *latest = Some(EpochQuery { began, newest });
-                newest
-            }
-        };
+        let newest = newest.map_err(|error| NotConfirmed::Unknown { region, error })?;
         if newest == epoch { Ok(()) } else { Err(NotConfirmed::Replaced { region, epoch, newest }) }
     }
 }
@@ -188,19 +226,19 @@ mod tests {
         }
     }
 
-    fn guard(
-        server: &Arc<CountingStorage>,
-        clock: &Arc<ManualClock>,
-        all: &Arc<EpochQueryCache>,
-    ) -> ReadGuard {
+    fn storage() -> (Arc<CountingStorage>, Arc<ManualClock>, Arc<EpochQueries>) {
+        let (server, clock) = (Arc::new(CountingStorage::default()), Arc::new(ManualClock::default()));
+        let queries = Arc::new(EpochQueries::new(Arc::<CountingStorage>::downgrade(&server), clock.clone()));
+        (server, clock, queries)
+    }
+
+    fn guard(queries: &Arc<EpochQueries>) -> ReadGuard {
         ReadGuard {
             region: RegionId(7),
             epoch: Epoch(3),
-            taken_at: clock.now(),
+            taken_at: queries.clock.now(),
             leased_until: BootTime::ZERO,
-            confirmations: Arc::clone(all),
-            server: server.clone(),
-            clock: clock.clone(),
+            queries: Arc::clone(queries),
         }
     }
 
@@ -208,11 +246,10 @@ mod tests {
     /// is reused for bounded staleness.
     #[tokio::test]
     async fn a_question_serves_the_reads_before_it() {
-        let (server, clock, all) =
-            (Arc::new(CountingStorage::default()), Arc::new(ManualClock::default()), Arc::default());
+        let (server, clock, all) = storage();
         server.newest.store(3, Ordering::SeqCst);
         clock.set(10_000);
-        let guard = guard(&server, &clock, &all);
+        let guard = guard(&all);
         guard.confirm().await.unwrap();
         clock.set(10_001);
         let (one, other) = tokio::join!(guard.confirm(), async {
@@ -224,7 +261,7 @@ mod tests {
         assert!(server.queries.load(Ordering::SeqCst) >= 2, "the first answer was older than the reads");
         let before = server.queries.load(Ordering::SeqCst);
         clock.set(14_000);
-        let guard = self::guard(&server, &clock, &all);
+        let guard = self::guard(&all);
         guard.confirm_within(Duration::from_secs(5)).await.unwrap();
         assert_eq!(server.queries.load(Ordering::SeqCst), before, "it was asked within five seconds");
         server.newest.store(4, Ordering::SeqCst);
@@ -235,23 +272,35 @@ mod tests {
 
     #[tokio::test]
     async fn an_answer_from_before_a_raise_does_not_fail_a_bounded_read() {
-        let (server, clock, all) =
-            (Arc::new(CountingStorage::default()), Arc::new(ManualClock::default()), Arc::default());
+        let (server, clock, all) = storage();
         clock.set(10_000);
         for epoch in [3, 4] {
             server.newest.store(epoch, Ordering::SeqCst);
-            let guard = ReadGuard { epoch: Epoch(epoch), ..guard(&server, &clock, &all) };
+            let guard = ReadGuard { epoch: Epoch(epoch), ..guard(&all) };
             assert_eq!(guard.confirm_within(Duration::from_secs(5)).await, Ok(()));
         }
+    }
+
+    #[tokio::test]
+    async fn a_bounded_read_does_not_wait_for_a_running_query_and_lets_other_tasks_run() {
+        let (server, clock, all) = storage();
+        server.newest.store(3, Ordering::SeqCst);
+        clock.set(10_000);
+        guard(&all).confirm().await.unwrap();
+        let (_running, other) = (all.turn.lock().await, tokio::spawn(async {}));
+        for _ in 0..1_000 {
+            let (guard, age) = (guard(&all), Duration::from_secs(1));
+            assert_eq!(tokio::time::timeout(60 * age, guard.confirm_within(age)).await, Ok(Ok(())));
+        }
+        assert!(other.is_finished());
     }
 
     /// Checks that, with the storage unreachable, a read is confirmed only while the lease is valid.
     #[tokio::test]
     async fn without_an_answer_only_a_lease_proves_a_read() {
-        let (server, clock, all) =
-            (Arc::new(CountingStorage::default()), Arc::new(ManualClock::default()), Arc::default());
+        let (_server, clock, all) = storage();
         clock.set(10);
-        let mut guard = guard(&server, &clock, &all);
+        let mut guard = guard(&all);
         assert!(matches!(guard.confirm().await, Err(NotConfirmed::Unknown { .. })));
         guard.leased_until = BootTime::from_millis(11);
         assert_eq!(guard.confirm().await, Ok(()));

@@ -1,7 +1,7 @@
 //! The lease of one region: a deadline for writes, compared with the clock on each use.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use metasrv_core::guard::Rule;
@@ -14,10 +14,10 @@ use metasrv_proto::admin::KeyRange;
 
 use crate::lease::common_lease::CommonLease;
 use crate::lease::key_samples::{KeySamples, is_admitted};
-use crate::lease::read_guard::EpochQueryCache;
+use crate::lease::read_guard::{EpochQueries, ReadGuard};
 use crate::lease::requests::RequestKind;
 use crate::lease::write_guard::{InFlightWrites, NotWritable, WriteGuard};
-use crate::region_server::{OpenAs, OpenOptions, RegionRole};
+use crate::region_server::{OpenAs, OpenOptions, RegionRole, RegionServer};
 
 /// The maximum epoch. Stopping a region under it stops writes under all epochs.
 pub(crate) const EVERY_EPOCH: Epoch = Epoch(u64::MAX);
@@ -66,7 +66,7 @@ pub struct RegionLeaseHandle {
     region: RegionId,
     state: Arc<Mutex<RegionLeaseState>>,
     writes: Arc<InFlightWrites>,
-    confirmations: Arc<EpochQueryCache>,
+    queries: Arc<EpochQueries>,
     samples: Arc<KeySamples>,
     /// The deadline shared by all regions.
     common_lease: Arc<CommonLease>,
@@ -83,6 +83,8 @@ pub(crate) struct LeaseInit {
     pub(crate) stopped: Epoch,
     /// The region's in-flight writes, including those begun before it was last closed.
     pub(crate) writes: Arc<InFlightWrites>,
+    /// The server that confirms reads.
+    pub(crate) server: Weak<dyn RegionServer>,
 }
 
 /// The effect of a lease grant on a region.
@@ -105,7 +107,7 @@ impl RegionLeaseHandle {
         all: Arc<CommonLease>,
         clock: Arc<dyn Clock>,
     ) -> RegionLeaseHandle {
-        let LeaseInit { options, range, version, stopped, writes } = opening;
+        let LeaseInit { options, range, version, stopped, writes, server } = opening;
         let state = RegionLeaseState {
             lease: RegionLease::opened(options.epoch),
             kind: options.kind,
@@ -125,7 +127,7 @@ impl RegionLeaseHandle {
             region,
             state: Arc::new(Mutex::new(state)),
             writes,
-            confirmations: Arc::default(),
+            queries: Arc::new(EpochQueries::new(server, Arc::clone(&clock))),
             samples: Arc::default(),
             common_lease: all,
             clock,
@@ -231,27 +233,53 @@ impl RegionLeaseHandle {
         Ok(WriteGuard::new(self.region, epoch, until, Arc::clone(&self.clock), &self.writes))
     }
 
-    /// Returns the epoch under which this process leads the region, and the lease deadline. Unlike a write
-    /// guard, this also succeeds during a migration, when the region has no other leader yet.
+    /// Returns a guard for a read. Unlike a write guard, this also succeeds during a migration, when the region has no
+    /// other leader yet. If `storage_fences`, no lease confirms the read.
     ///
     /// # Errors
     /// Returns [`NotWritable`] if the region is closed, is a candidate, or has not been writable since a
     /// take-over.
-    pub(crate) fn leadership(&self) -> Result<(Epoch, BootTime), NotWritable> {
+    pub(crate) fn read_guard(&self, storage_fences: bool) -> Result<ReadGuard, NotWritable> {
+        self.issue_read_guard(&self.lock_state(), storage_fences)
+    }
+
+    /// Returns a guard for reading `key`, unless [`read_guard`](Self::read_guard) fails or the key is outside the range.
+    pub(crate) fn admit_read(&self, key: &[u8], storage_fences: bool) -> Option<ReadGuard> {
+        // Check the key and create the guard under one lock, so that the range belongs to the guard's epoch.
         let state = self.lock_state();
-        match state.kind {
-            _ if state.closed => Err(NotWritable::NotOpen(self.region)),
-            OpenAs::Candidate => Err(NotWritable::Candidate(self.region)),
+        let range = state.range.as_deref().filter(|range| range.has_key(key))?;
+        let guard = self.issue_read_guard(&state, storage_fences).ok()?;
+        self.samples.record_read(range, Some(key));
+        Some(guard)
+    }
+
+    fn issue_read_guard(
+        &self,
+        state: &RegionLeaseState,
+        storage_fences: bool,
+    ) -> Result<ReadGuard, NotWritable> {
+        let (region, epoch) = (self.region, state.lease.epoch());
+        let leased_until = match state.kind {
+            _ if state.closed => return Err(NotWritable::NotOpen(region)),
+            OpenAs::Candidate => return Err(NotWritable::Candidate(region)),
             // A restore may have returned the keys to the take-over's source. This region's epoch in the
             // storage would not show that.
             OpenAs::Leader
-                if state.took_over == Some(state.lease.epoch())
-                    && state.until(&self.common_lease) == BootTime::ZERO =>
+                if state.took_over == Some(epoch) && state.until(&self.common_lease) == BootTime::ZERO =>
             {
-                Err(NotWritable::NotLeased(self.region))
+                return Err(NotWritable::NotLeased(region));
             }
-            OpenAs::Leader => Ok((state.lease.epoch(), state.granted_until(&self.common_lease))),
-        }
+            // After writes were stopped, another process may lead the region before this lease expires.
+            OpenAs::Leader if storage_fences || state.is_stopped() => BootTime::ZERO,
+            OpenAs::Leader => state.granted_until(&self.common_lease),
+        };
+        Ok(ReadGuard {
+            region,
+            epoch,
+            taken_at: self.clock.now(),
+            leased_until,
+            queries: Arc::clone(&self.queries),
+        })
     }
 
     /// Returns whether writes to the region were stopped under its current epoch.
@@ -263,11 +291,6 @@ impl RegionLeaseHandle {
     pub(crate) fn is_past_its_lease(&self, now: BootTime) -> bool {
         let state = self.lock_state();
         state.may_write(&self.common_lease, now) && state.granted_until(&self.common_lease) <= now
-    }
-
-    /// Returns the cached result of the last query for the region's newest epoch in the storage.
-    pub(crate) fn confirmations(&self) -> &Arc<EpochQueryCache> {
-        &self.confirmations
     }
 
     /// Applies an individual grant from the response to a request sent at `sent_at`.

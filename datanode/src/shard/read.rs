@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::copy::RegionCopy;
 use super::error::record_outcome;
@@ -26,7 +26,7 @@ impl<S: Shard> Node<S> {
     /// [`Error::Retry`] or [`Error::Fenced`] if another node owns the key, or the store does not respond.
     pub async fn read<T>(&self, key: impl AsRef<[u8]>, view: impl FnOnce(&S) -> T) -> Result<T> {
         let began = Instant::now();
-        let read = self.shared.read(key.as_ref(), None, view).await;
+        let read = self.shared.read(key.as_ref(), None, began, view).await;
         self.shared.server.metrics.observe(Operation::Read, began, read.as_ref().err());
         read
     }
@@ -49,7 +49,7 @@ impl<S: Shard> Node<S> {
         let (shared, key, began) = (&self.shared, key.as_ref(), Instant::now());
         let read = match shared.follower_of(key) {
             Some((region, copy)) => Box::pin(shared.read_copy(region, &copy, key, age, view)).await,
-            None => shared.read(key, Some(age), view).await,
+            None => shared.read(key, Some(age), began, view).await,
         };
         shared.server.metrics.observe(Operation::Read, began, read.as_ref().err());
         read
@@ -90,15 +90,18 @@ impl<S: Shard> Shared<S> {
         self: &Arc<Self>,
         key: &[u8],
         age: Option<Duration>,
+        began: Instant,
         view: impl FnOnce(&S) -> T,
     ) -> Result<T> {
         let limit = self.server.options.request_timeout;
         let read = async {
-            let (region, guard, (generation, output)) = self.read_state(key, view).await?;
+            let (region, guard, (generation, output)) =
+                self.read_state(key, began + ADMIT_WAIT, view).await?;
             region.reads.fetch_add(1, Ordering::Relaxed);
             let request = self.keeper.track_request(region.claim.region, RequestKind::Read);
             let confirmed = match age {
                 Some(age) => guard.confirm_within(age).await,
+                None if self.server.store.merges_epoch_queries() => guard.confirm_at_once().await,
                 None => guard.confirm().await,
             };
             let error = match confirmed {
@@ -121,9 +124,12 @@ impl<S: Shard> Shared<S> {
             self.give_up_if_fenced(&region, &error);
             Err(error)
         };
-        timeout(limit, read)
-            .await
-            .map_err(|_| Error::Retry(format!("the read did not finish within {limit:?}")))?
+        tokio::select! {
+            biased;
+            read = read => read,
+            // The block creates the timer only if the read has to wait.
+            () = async { sleep(limit).await } => Err(Error::Retry(format!("the read did not finish within {limit:?}"))),
+        }
     }
 
     /// Calls `view` on the in-memory state of the key's region. Returns the region, a read guard for that
@@ -131,14 +137,16 @@ impl<S: Shard> Shared<S> {
     async fn read_state<T>(
         self: &Arc<Self>,
         key: &[u8],
+        wait_until: Instant,
         mut view: impl FnOnce(&S) -> T,
     ) -> Result<(Arc<Region<S>>, ReadGuard, (u64, T))> {
-        let wait_until = Instant::now() + ADMIT_WAIT;
         loop {
             let (id, region) = self.locate(key)?;
-            // The keeper changes a range only with the epoch, so a guard taken before `covers` has the range
-            // that was checked.
-            let guard = self.keeper.read_guard(id).ok().filter(|_| self.keeper.covers(id, key).is_ok());
+            let guard = self
+                .keeper
+                .open_regions()
+                .get(id)
+                .and_then(|open| open.admit_read(key, self.keeper.is_fenced()));
             let is_current = |(region, guard): &(Arc<Region<S>>, ReadGuard)| {
                 guard.epoch() == region.claim.epoch && region.range.has_key(key)
             };

@@ -98,7 +98,8 @@ pub(super) async fn verify_regions<S: Shard>(shared: Weak<Shared<S>>, interval: 
         let mut regions = shared.server.regions();
         regions.retain(|region| !region.is_given_up());
         let loaded = regions.iter().filter(|region| region.has_state());
-        join_all(loaded.map(|region| shared.server.confirm(serials, region))).await;
+        let confirmed = join_all(loaded.map(|region| shared.server.confirm(serials, region)));
+        let _ = tokio::time::timeout(shared.server.options.request_timeout, confirmed).await;
         for region in regions.into_iter().filter(|region| !region.has_state()) {
             // The holder of the lock reloads the region itself, or leaves that to the next round.
             let Ok(turn) = Arc::clone(&region.write_lock).try_lock_owned() else { continue };

@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::blocking::{free_state, poll_blocking};
-use super::error::within;
+use super::error::{catch_panic, within};
 use super::following::Copies;
 use super::kind::check_range;
 use super::metrics::{Metrics, Operation};
@@ -124,11 +124,11 @@ impl<S: Shard> Server<S> {
         Ok((serial, within(limit, "renewing the serial in the store", renew).await?))
     }
 
-    /// Returns the region's newest epoch. Discards the state and fails if the store no longer has that state.
+    /// Returns the region's newest epoch. Discards the state and fails if the store no longer has that state. The
+    /// caller must limit the time.
     pub(super) async fn confirm(&self, serials: &dyn Serials<Tx<S>>, region: &Region<S>) -> Result<Epoch> {
-        let (expected, limit) = (region.serial(), self.options.request_timeout);
-        let (newest, stored) =
-            within(limit, "reading the serial", serials.newest_serial(region.claim)).await?;
+        let expected = region.serial();
+        let (newest, stored) = catch_panic("reading the serial", serials.newest_serial(region.claim)).await?;
         if newest <= region.claim.epoch {
             region.check_serial(expected, stored)?;
         }

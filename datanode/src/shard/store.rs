@@ -83,6 +83,12 @@ pub trait Store: Send + Sync + 'static {
     /// The store is unavailable.
     fn newest_epoch(&self, region: RegionId) -> impl Future<Output = Result<Epoch>> + Send;
 
+    /// Returns whether concurrent calls of [`newest_epoch`](Store::newest_epoch), or of [`Serials::newest_serial`], share one
+    /// request to the store. If not, the reads of a region make one call at a time.
+    fn merges_epoch_queries(&self) -> bool {
+        false
+    }
+
     /// Checks that this installation could commit now. A node probes at startup, periodically, and before it
     /// accepts a region.
     ///

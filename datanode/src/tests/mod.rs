@@ -28,7 +28,7 @@ use crate::region_server::{OpenOptions, RegionError, RegionRole, RegionServer, R
 
 /// An in-memory region server. Opening a region listed in `refused` fails.
 #[derive(Default)]
-struct MemoryRegionServer {
+pub(crate) struct MemoryRegionServer {
     open: Mutex<BTreeMap<RegionId, Epoch>>,
     refused: Mutex<Vec<u64>>,
     flushed: Mutex<Vec<u64>>,

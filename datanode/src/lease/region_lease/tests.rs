@@ -14,7 +14,8 @@ fn leader_handle() -> (Arc<ManualClock>, RegionLeaseHandle) {
 }
 
 fn opened(options: OpenOptions, clock: &Arc<ManualClock>) -> RegionLeaseHandle {
-    let opening = LeaseInit { options, range: None, version: 1, stopped: Epoch(0), writes: Arc::default() };
+    let (writes, server) = (Arc::default(), Weak::<crate::tests::MemoryRegionServer>::new());
+    let opening = LeaseInit { options, range: None, version: 1, stopped: Epoch(0), writes, server };
     RegionLeaseHandle::new(REGION, opening, Arc::default(), clock.clone())
 }
 

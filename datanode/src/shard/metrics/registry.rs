@@ -1,12 +1,15 @@
 //! Records a node's metrics, and renders them in the text format of Prometheus.
 
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use prometheus::core::Collector;
-use prometheus::{
-    Histogram, HistogramOpts, HistogramVec, IntCounterVec, IntGauge, Opts, Registry, TextEncoder,
-};
+use prometheus::local::LocalHistogram;
+use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, IntGauge, Opts, Registry, TextEncoder};
 use tokio::time::Instant;
 
 use super::{Operation, ReloadCause};
+use crate::mutex::lock;
 use crate::shard::{Error, Node, Shard, Store as _};
 
 /// The label of each [`Operation`], in the order of its variants.
@@ -28,10 +31,24 @@ const BUCKETS: [f64; 15] =
 
 const VALID: &str = "the names and labels of the metrics are valid and distinct";
 
+/// Number of buffers for durations. Threads that share one contend for its lock.
+const STRIPES: usize = 16;
+
+thread_local! {
+    /// Index of the calling thread's stripe.
+    static STRIPE: usize = {
+        static THREADS: AtomicUsize = AtomicUsize::new(0);
+        THREADS.fetch_add(1, Ordering::Relaxed) % STRIPES
+    };
+}
+
+/// Buffers the durations of each operation until the metrics are rendered. It shares no cache line with another stripe.
+#[repr(align(128))]
+struct Stripe(Mutex<[Option<LocalHistogram>; OPERATIONS.len()]>);
+
 pub(crate) struct Metrics {
     durations: HistogramVec,
-    /// The members of `durations`, which saves a lookup in each request.
-    by_operation: [Option<Histogram>; OPERATIONS.len()],
+    stripes: Box<[Stripe]>,
     errors: IntCounterVec,
     reloads: IntCounterVec,
 }
@@ -48,19 +65,21 @@ impl Metrics {
             Opts::new("datanode_shard_reloads_total", "States that were discarded, to be loaded again.");
         let reloads = IntCounterVec::new(reloads, &["cause"]).expect(VALID);
         // Each series starts at 0, so that a rate includes its first increment.
-        let mut by_operation = [const { None }; OPERATIONS.len()];
+        let mut buffers = [const { None }; OPERATIONS.len()];
         for index in operations.iter().map(|operation| *operation as usize) {
             let operation = OPERATIONS[index];
-            by_operation[index] = Some(durations.with_label_values(&[operation]));
+            buffers[index] = Some(durations.with_label_values(&[operation]).local());
             ERROR_KINDS.iter().for_each(|kind| errors.with_label_values(&[operation, kind]).reset());
         }
         RELOAD_CAUSES.iter().for_each(|cause| reloads.with_label_values(&[cause.name()]).reset());
-        Metrics { durations, by_operation, errors, reloads }
+        let stripes = (0..STRIPES).map(|_| Stripe(Mutex::new(buffers.clone()))).collect();
+        Metrics { durations, stripes, errors, reloads }
     }
 
     pub fn observe(&self, operation: Operation, began: Instant, error: Option<&Error>) {
-        if let Some(durations) = &self.by_operation[operation as usize] {
-            durations.observe(began.elapsed().as_secs_f64());
+        let seconds = began.elapsed().as_secs_f64();
+        if let Some(buffer) = &lock(&self.stripes[STRIPE.with(|index| *index)].0)[operation as usize] {
+            buffer.observe(seconds);
         }
         let kind = match error {
             None => return,
@@ -80,6 +99,9 @@ impl Metrics {
 
     /// Renders the recorded metrics, the number of regions, and further gauges given by name, help and value.
     pub fn render(&self, regions: usize, gauges: &[(&str, &str, usize)]) -> String {
+        for stripe in &self.stripes {
+            lock(&stripe.0).iter().flatten().for_each(LocalHistogram::flush);
+        }
         let registry = Registry::new();
         let register = |metric: Box<dyn Collector>| registry.register(metric).expect(VALID);
         register(Box::new(self.durations.clone()));
