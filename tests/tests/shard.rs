@@ -10,3 +10,4 @@ mod process;
 mod rewinds;
 mod schema;
 mod store;
+mod successors;

@@ -3,13 +3,14 @@
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::net::IpAddr;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use datanode::shard::{Error, Result, wait_for_io};
-use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::config::SslMode;
@@ -195,15 +196,31 @@ impl Connection {
 
     /// Sends statements in one message, and returns the rows of all of them.
     pub async fn batch(&self, sql: &str) -> Result<Vec<SimpleQueryRow>, tokio_postgres::Error> {
-        let messages = wait_for_io(self.client.simple_query(sql)).await.inspect_err(|error| {
-            if error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION) {
-                self.retire_generation("the server has become read-only");
+        self.batch_counted(sql).await.1
+    }
+
+    /// Like [`Connection::batch`], and also returns the number of statements that have succeeded.
+    pub async fn batch_counted(
+        &self,
+        sql: &str,
+    ) -> (usize, Result<Vec<SimpleQueryRow>, tokio_postgres::Error>) {
+        let mut succeeded = 0;
+        let rows = wait_for_io(async {
+            let (mut messages, mut rows) = (pin!(self.client.simple_query_raw(sql).await?), Vec::new());
+            while let Some(message) = messages.try_next().await? {
+                match message {
+                    SimpleQueryMessage::Row(row) => rows.push(row),
+                    SimpleQueryMessage::CommandComplete(_) => succeeded += 1,
+                    _ => {}
+                }
             }
-        })?;
-        let rows = messages
-            .into_iter()
-            .filter_map(|it| if let SimpleQueryMessage::Row(row) = it { Some(row) } else { None });
-        Ok(rows.collect())
+            Ok::<_, tokio_postgres::Error>(rows)
+        })
+        .await;
+        if rows.as_ref().is_err_and(|error| error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION)) {
+            self.retire_generation("the server has become read-only");
+        }
+        (succeeded, rows)
     }
 
     /// Returns whether a commit has ended without its synchronous standbys since the last call. If that wait is cancelled, the server

@@ -44,6 +44,7 @@ mod schema;
 mod sql;
 mod statements;
 mod store;
+mod successors;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod tls;

@@ -3,6 +3,7 @@
 use std::ops::Deref;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use datanode::shard::{Error, PoolStatus, Result};
@@ -45,7 +46,20 @@ impl managed::Manager for Manager {
 }
 
 #[derive(Clone)]
-pub(crate) struct Pool(managed::Pool<Manager>);
+pub(crate) struct Pool {
+    connections: managed::Pool<Manager>,
+    /// Number of running calls of [`Pool::get`].
+    callers: Arc<AtomicUsize>,
+}
+
+/// Decrements a counter on drop.
+struct Counted<'a>(&'a AtomicUsize);
+
+impl Drop for Counted<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
 
 impl Pool {
     pub fn new(connector: &Arc<Connector>, size: usize) -> Result<Pool> {
@@ -64,12 +78,19 @@ impl Pool {
                 });
             }
         });
-        Ok(Pool(pool))
+        Ok(Pool { connections: pool, callers: Arc::default() })
     }
 
     pub async fn get(&self) -> Result<Lease> {
+        self.callers.fetch_add(1, Ordering::Relaxed);
+        let _counted = Counted(&self.callers);
+        self.get_as_successor().await
+    }
+
+    /// Like [`Pool::get`], for a caller that a commit can also pass its connection to.
+    pub async fn get_as_successor(&self) -> Result<Lease> {
         // Erasing the type also keeps the futures of a service below the compiler's recursion limit.
-        match self.0.get().boxed().await {
+        match self.connections.get().boxed().await {
             Ok(connection) => Ok(Lease { connection: Some(connection), cancels: true }),
             Err(PoolError::Backend(error)) => Err(error),
             Err(error) => Err(Error::Retry(format!("no connection to PostgreSQL is free: {error}"))),
@@ -77,12 +98,19 @@ impl Pool {
     }
 
     pub fn has_free_connection(&self) -> bool {
-        let status = self.0.status();
+        let status = self.connections.status();
         status.waiting == 0 && (status.available > 0 || status.size < status.max_size)
     }
 
+    /// Returns whether a connection may go to a successor instead of the pool. That would starve other callers. It would also keep the
+    /// pool from growing, because the successor abandons the connection that it is opening.
+    pub fn may_keep_connection(&self) -> bool {
+        let status = self.connections.status();
+        status.size == status.max_size && self.callers.load(Ordering::Relaxed) == 0
+    }
+
     pub fn status(&self) -> PoolStatus {
-        let (found, mut status) = (self.0.status(), PoolStatus::default());
+        let (found, mut status) = (self.connections.status(), PoolStatus::default());
         (status.max_connections, status.connections) = (found.max_size, found.size);
         (status.idle_connections, status.waiting) = (found.available, found.waiting);
         status

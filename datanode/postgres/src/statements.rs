@@ -11,9 +11,25 @@ const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 
 /// Unlike a statement prepared through the protocol, these can share one message with `BEGIN` or `COMMIT`. They survive a rollback.
 /// A session that has the beginning also has the end, because the end is prepared first.
+///
+/// In the usual case, `metasrv_lock` and `metasrv_state` do the work of `metasrv.begin_write`, and `metasrv_advance` that of
+/// `metasrv.end_write`, without the cost of PL/pgSQL. The state is read by a statement of its own, so that its snapshot includes a
+/// `metasrv.tail` that has ended just before the lock.
+///
+/// Statements on `metasrv.serials` are planned without sequential scans, and then restore that setting. A scan is the cheaper plan for
+/// a small table, but it would read every dead version that an old snapshot retains.
 const PREPARE_TRANSACTION: &str = "\
     PREPARE metasrv_end (boolean, bigint, bigint, bytea, bigint, bigint) AS SELECT metasrv.end_write($1, $2, $3, $4, $5, $6); \
-    PREPARE metasrv_begin (bigint, bigint, bigint, boolean) AS SELECT * FROM metasrv.begin_write($1, $2, $3, $4); ";
+    PREPARE metasrv_advance (boolean, bigint, bigint) AS UPDATE metasrv.serials SET number = $3 WHERE region = $2 AND CASE \
+        WHEN set_config('enable_seqscan', NULL, true) IS NOT NULL AND NOT is_stale AND start_place IS NOT NULL \
+            AND current_setting('synchronous_commit') NOT IN ('off', 'local') \
+            AND ($1 OR current_setting('fsync') = 'on' AND current_setting('full_page_writes') = 'on') THEN true \
+        ELSE metasrv.end_write($1, $2, $3, NULL, NULL, NULL) IS NULL END; \
+    PREPARE metasrv_lock (bigint, bigint, bigint) AS SELECT pg_backend_pid(), set_config('enable_seqscan', 'off', true) \
+        FROM metasrv.regions WHERE id = $1 AND epoch = $2 AND owner = $3 FOR UPDATE SKIP LOCKED; \
+    PREPARE metasrv_state (bigint, bigint, bigint) AS SELECT \
+        EXISTS (SELECT FROM metasrv.logs WHERE region = $1 AND tailed_until IS NOT NULL), number, set_config('enable_seqscan', NULL, true) \
+        FROM metasrv.serials WHERE region = $1 AND epoch = $2 AND owner = $3 AND NOT is_stale AND start_place IS NOT NULL; ";
 
 const SELECT_EPOCHS: &str = "\
     SELECT id, regions.epoch, regions.owner, metasrv.signed_serial(serials, regions.epoch, regions.owner) \
@@ -71,25 +87,43 @@ impl Statements {
         }
     }
 
-    /// Returns the SQL that begins a transaction and calls `metasrv.begin_write` for a claim. The caller must send it on `connection`.
-    pub fn begin(&self, connection: &Connection, claim: &str, is_logged: bool) -> String {
-        if !self.is_caching() {
-            return format!("{BEGIN}; SELECT * FROM metasrv.begin_write({claim}, {is_logged})");
+    /// Returns the SQL that ends a transaction, and the number of its statements. After a failed statement, a plain COMMIT would roll
+    /// back and report success. This SQL fails instead. `has_serial` tells whether the transaction has found the claim's serial.
+    pub fn commit(
+        &self,
+        region: i64,
+        has_serial: bool,
+        serial: Option<u64>,
+        append: Option<&str>,
+    ) -> (String, usize) {
+        let trust = self.trust_storage;
+        if let Some(serial) = serial.filter(|_| has_serial && append.is_none() && self.is_caching()) {
+            return (
+                format!(
+                    "SET LOCAL enable_seqscan = off; EXECUTE metasrv_advance({trust}, {region}, {serial}); COMMIT"
+                ),
+                3,
+            );
         }
-        let is_prepared = std::mem::replace(&mut connection.cache().is_fence_prepared, true);
-        let prepare = if is_prepared { "" } else { PREPARE_TRANSACTION };
-        format!("{BEGIN}; {prepare}EXECUTE metasrv_begin({claim}, {is_logged})")
-    }
-
-    /// Returns the SQL that calls `metasrv.end_write` and commits. After a failed statement, a plain COMMIT would roll back and report
-    /// success. The call fails instead.
-    pub fn commit(&self, region: i64, serial: Option<u64>, append: Option<&str>) -> String {
         let call = if self.is_caching() { "EXECUTE metasrv_end" } else { "SELECT metasrv.end_write" };
         let serial = serial.map_or_else(|| "NULL".to_owned(), |serial| serial.to_string());
-        format!(
-            "{call}({}, {region}, {serial}, {}); COMMIT",
-            self.trust_storage,
-            append.unwrap_or("NULL, NULL, NULL")
-        )
+        (format!("{call}({trust}, {region}, {serial}, {}); COMMIT", append.unwrap_or("NULL, NULL, NULL")), 2)
     }
+}
+
+/// Returns the SQL that begins a transaction and calls `metasrv.begin_write` for a claim.
+pub(crate) fn begin(claim: &str) -> String {
+    format!("{BEGIN}; SELECT * FROM metasrv.begin_write({claim}, true)")
+}
+
+/// Returns the SQL that tries the same with prepared statements, and waits for no row lock. It yields two rows if the claim has locked
+/// its region and has a valid serial. Otherwise the caller must roll back, and use [`begin`].
+pub(crate) fn try_begin(claim: &str) -> String {
+    format!("{BEGIN}; EXECUTE metasrv_lock({claim}); EXECUTE metasrv_state({claim})")
+}
+
+/// Adds the preparation of the statements to a result of [`try_begin`], if `connection` lacks them. The caller must send it there.
+pub(crate) fn with_preparation(connection: &Connection, sql: String) -> String {
+    let is_prepared = std::mem::replace(&mut connection.cache().is_fence_prepared, true);
+    if is_prepared { sql } else { sql.replacen("EXECUTE", &format!("{PREPARE_TRANSACTION}EXECUTE"), 1) }
 }

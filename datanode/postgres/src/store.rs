@@ -23,7 +23,8 @@ use crate::error::statement_error;
 use crate::pool::{Lease, Pool};
 use crate::schema::Setup;
 use crate::sql::{bytea, column, from_hex, serial, text};
-use crate::statements::Statements;
+use crate::statements::{self, Statements};
+use crate::successors::Successors;
 
 /// Time that a new owner waits for a region's lock before it terminates the holder.
 const RAISE_LOCK_WAIT: Duration = Duration::from_millis(200);
@@ -45,6 +46,7 @@ struct Inner {
     /// Whether `setup` must run again, after a restore. The task that runs it holds the lock.
     needs_setup: Arc<Mutex<bool>>,
     transactions: Pool,
+    successors: Successors,
     /// The connection reserved for storage checks, and for raising epochs while all other connections are busy.
     reserve: Pool,
     /// The connection reserved for statements that never wait for a lock.
@@ -98,6 +100,7 @@ impl Postgres {
             setup,
             needs_setup: Arc::default(),
             transactions: Pool::new(&connector, size - RESERVED_CONNECTIONS)?,
+            successors: Successors::default(),
             reserve: Pool::new(&connector, 1)?,
             epochs: EpochReader::spawn(monitor.clone(), Arc::clone(&statements)),
             monitor,
@@ -117,31 +120,36 @@ impl Postgres {
         )
     }
 
-    /// Begins a transaction and locks the claim's region. If `is_logged`, also returns whether the region's log is tailed.
-    async fn begin_fenced(&self, claim: Claim, is_logged: bool) -> Result<(Tx, bool)> {
-        let mut result = self.try_begin(claim, is_logged).await?;
-        if self.0.statements.stop_caching_if_stale(&result) {
-            result = Box::pin(self.try_begin(claim, is_logged)).await?;
-        }
-        result.map_err(|error| statement_error(&error))
-    }
-
-    /// Makes one attempt of [`Postgres::begin_fenced`]. The inner error is the failure of its statement.
-    async fn try_begin(
-        &self,
-        claim: Claim,
-        is_logged: bool,
-    ) -> Result<Result<(Tx, bool), tokio_postgres::Error>> {
-        let lease = self.0.transactions.get().await?;
-        let sql = self.0.statements.begin(&lease, &claim_arguments(claim), is_logged);
-        let row = match self.evicting(|| claimable(claim), BEGIN_LOCK_WAIT, lease.batch(&sql)).await? {
-            Ok(mut rows) => rows.pop().ok_or_else(|| Error::failed("metasrv.begin_write returned no row"))?,
-            Err(error) => return Ok(Err(error)),
+    /// Begins a transaction and locks the claim's region. Also returns whether the region's log is tailed.
+    async fn begin_fenced(&self, claim: Claim) -> Result<(Tx, bool)> {
+        let (lease, rollback) = if self.0.statements.is_caching() {
+            let sql = statements::try_begin(&claim_arguments(claim));
+            let (lease, rows) = match self.0.successors.wait(&self.0.transactions, &sql).await? {
+                (lease, Some(rows)) => (lease, Ok(rows)),
+                (lease, None) => {
+                    let rows = lease.batch(&statements::with_preparation(&lease, sql)).await;
+                    (lease, rows)
+                }
+            };
+            if !self.0.statements.stop_caching_if_stale(&rows)
+                && let [lock, state] = &rows.map_err(|error| statement_error(&error))?[..]
+            {
+                let mut tx = self.new_tx(lease, claim.region, column(lock, 0)?);
+                tx.serial_at_begin = serial(state, 1)?;
+                return Ok((tx, column::<char>(state, 0)? == 't'));
+            }
+            (lease, "ROLLBACK; ")
+        } else {
+            (self.0.transactions.get().await?, "")
         };
+        let sql = format!("{rollback}{}", statements::begin(&claim_arguments(claim)));
+        let rows = Box::pin(self.evicting(|| claimable(claim), BEGIN_LOCK_WAIT, lease.batch(&sql))).await?;
+        let row = rows.map_err(|error| statement_error(&error))?.pop();
+        let row = row.ok_or_else(|| Error::failed("metasrv.begin_write returned no row"))?;
         let signed_pid: i32 = column(&row, 0)?;
         let mut tx = self.new_tx(lease, claim.region, signed_pid.saturating_abs());
         tx.serial_at_begin = serial(&row, 1)?;
-        Ok(Ok((tx, signed_pid < 0)))
+        Ok((tx, signed_pid < 0))
     }
 
     fn new_tx(&self, lease: Lease, region: RegionId, backend_pid: i32) -> Tx {
@@ -246,15 +254,19 @@ impl Store for Postgres {
     }
 
     async fn begin(&self, claim: Claim) -> Result<Tx> {
-        Ok(self.begin_fenced(claim, false).await?.0)
+        Ok(self.begin_fenced(claim).await?.0)
     }
 
     async fn commit(&self, tx: Tx) -> Result<()> {
-        tx.commit().await
+        tx.commit(|| self.0.successors.take(&self.0.transactions)).await
     }
 
     async fn newest_epoch(&self, region: RegionId) -> Result<Epoch> {
         Ok(self.0.epochs.get(region).await?.map_or(Epoch(0), |owner| owner.epoch))
+    }
+
+    fn merges_epoch_queries(&self) -> bool {
+        true
     }
 
     async fn probe(&self, installation: u64) -> Result<()> {

@@ -18,6 +18,7 @@ use crate::error::{UNREPLICATED, commit_error, is_stale_statement, statement_err
 use crate::pool::{Lease, Pool};
 use crate::sql::ends_transaction;
 use crate::statements::Statements;
+use crate::successors::Successor;
 
 /// Number of prepared statements at which a connection's cache is emptied.
 const MAX_CACHED_STATEMENTS: usize = 256;
@@ -217,12 +218,29 @@ impl Tx {
         Ok(rows)
     }
 
-    pub(crate) async fn commit(self) -> Result<()> {
-        let sql =
-            self.statements.commit(self.region.0.cast_signed(), self.new_serial, self.append.as_deref());
-        self.lease.batch(&sql).await.map_err(|error| commit_error(&error))?;
+    /// Commits, and begins the transaction of a successor in the same message.
+    pub(crate) async fn commit(self, take_successor: impl FnOnce() -> Option<Successor>) -> Result<()> {
+        let (region, has_serial) = (self.region.0.cast_signed(), self.serial_at_begin != Serial::NONE);
+        let (mut sql, statements) =
+            self.statements.commit(region, has_serial, self.new_serial, self.append.as_deref());
+        let successor =
+            (self.statements.is_caching() && self.lease.is_reusable()).then(take_successor).flatten();
+        if let Some(successor) = &successor {
+            sql.extend(["; ", &successor.sql]);
+        }
+        let (succeeded, rows) = self.lease.batch_counted(&sql).await;
         let is_unreplicated = self.lease.take_unreplicated_commit();
-        self.lease.release();
+        match (rows, successor) {
+            (Err(error), _) if succeeded < statements => return Err(commit_error(&error)),
+            // The commit has succeeded. The lease rolls back the rest, and the successor begins again.
+            (Err(_), _) => {}
+            (Ok(mut rows), Some(successor)) => {
+                // Only `metasrv.end_write` yields a row, which has one column.
+                rows.retain(|row| row.len() > 1);
+                successor.hand_over(self.lease, rows);
+            }
+            (Ok(_), None) => self.lease.release(),
+        }
         if is_unreplicated { Err(Error::Unknown(UNREPLICATED.to_owned())) } else { Ok(()) }
     }
 }

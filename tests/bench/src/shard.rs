@@ -201,9 +201,9 @@ pub async fn run(figures: &mut Figures) {
         "{CLIENTS} clients, {connections} connections, {ACCOUNTS} accounts in {REGIONS} regions on one node:"
     );
     for (name, operation, goal) in [
-        ("shard_writes", Operation::Write, 0.7),
-        ("shard_strict_reads", Operation::StrictRead, 3.0),
-        ("shard_bounded_reads", Operation::BoundedRead, 20.0),
+        ("shard_writes", Operation::Write, 0.8),
+        ("shard_strict_reads", Operation::StrictRead, 4.0),
+        ("shard_bounded_reads", Operation::BoundedRead, 30.0),
     ] {
         let mut rates = Vec::new();
         for round in 1..=rounds {

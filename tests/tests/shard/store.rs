@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use datanode::fencing::{self, Case, TestOptions};
-use datanode::shard::{Claim, Error, KeyRange, Result, Store as _};
+use datanode::shard::{Claim, Error, KeyRange, Result, Serials as _, Store as _};
 use datanode::{Epoch, Recovery as _, RegionId, StorageCheck as _};
 use datanode_postgres::testing::CONTRACT_SCHEMA;
 use datanode_postgres::{Options, Postgres};
@@ -105,7 +105,7 @@ async fn the_fence_is_prepared_once_and_a_session_that_loses_it_recovers() {
     // The transaction that prepares the statements is rolled back.
     assert_eq!(store.begin(claim(1, 1, 2)).await.err(), Some(Error::Fenced { newest: Epoch(1) }));
     for _ in 0..2 {
-        assert_eq!(commit(&store, "SELECT FROM pg_prepared_statements WHERE from_sql").await, Ok(2));
+        assert_eq!(commit(&store, "SELECT FROM pg_prepared_statements WHERE from_sql").await, Ok(4));
     }
 
     let tx = store.begin(claim(1, 1, 1)).await.unwrap();
@@ -113,6 +113,82 @@ async fn the_fence_is_prepared_once_and_a_session_that_loses_it_recovers() {
     tx.execute("DEALLOCATE ALL", &[]).await.unwrap();
     assert!(matches!(store.commit(tx).await, Err(Error::Retry(_))));
     assert_eq!(commit(&store, "INSERT INTO numbers VALUES (1)").await, Ok(1));
+}
+
+/// Commits one statement in region 1, and sets the serial as the shard layer does.
+async fn commit_with_serial(store: &Postgres, sql: &str, number: u64) -> Result<()> {
+    let mut tx = store.begin(claim(1, 1, 1)).await?;
+    tx.execute(sql, &[]).await?;
+    store.set_serial(&mut tx, number);
+    store.commit(tx).await
+}
+
+/// The trigger runs last in the transaction, so it sees the scans and the settings of the store's own statements.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_finds_its_serial_by_the_index_and_leaves_the_planner_alone() {
+    let (database, store) = start().await;
+    store.renew_serial(claim(1, 1, 1), "numbers", &range(1, b"", b""), 1).await.unwrap();
+    database
+        .execute(
+            "CREATE TABLE seen (in_statement text, in_trigger text, scans bigint);
+             CREATE FUNCTION look() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+                 UPDATE seen SET in_trigger = current_setting('enable_seqscan'),
+                     scans = pg_stat_get_xact_numscans('metasrv.serials'::regclass) WHERE in_trigger IS NULL;
+                 RETURN NULL;
+             END $$;
+             CREATE CONSTRAINT TRIGGER look AFTER INSERT ON seen INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION look();
+             ANALYZE metasrv.serials",
+        )
+        .await;
+    // New sessions have not counted the scans of `renew_serial`. PostgreSQL keeps a plan from the sixth execution on.
+    let store = Postgres::connect(&database.url(), SCHEMA).await.unwrap();
+    for number in 2..10 {
+        commit_with_serial(&store, "INSERT INTO seen VALUES (current_setting('enable_seqscan'))", number)
+            .await
+            .unwrap();
+    }
+    let expected = "SELECT count(*) FROM seen WHERE (in_statement, in_trigger, scans) = ('on', 'on', 0)";
+    assert_eq!(database.number(expected).await, 8);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_commit_that_sets_a_serial_checks_the_settings_and_the_request_to_reload() {
+    let (database, store) = start().await;
+    store.renew_serial(claim(1, 1, 1), "numbers", &range(1, b"", b""), 1).await.unwrap();
+    let serial = async || database.number("SELECT number FROM metasrv.serials").await;
+    for (number, value) in [(2, "on"), (3, "remote_apply"), (4, "local")] {
+        commit_with_serial(&store, &format!("SET LOCAL synchronous_commit = {value}"), number).await.unwrap();
+        assert_eq!(serial().await, i64::try_from(number).unwrap(), "{value}");
+    }
+    assert_says(
+        commit_with_serial(&store, "SET LOCAL synchronous_commit = off", 5).await,
+        "synchronous_commit = off",
+    );
+    for setting in ["fsync", "full_page_writes"] {
+        for value in ["off", "on"] {
+            database.execute(&format!("ALTER SYSTEM SET {setting} = {value}")).await;
+            database.execute("SELECT pg_reload_conf()").await;
+            eventually(LIMIT, setting, async || match commit_with_serial(&store, "SELECT", 4).await {
+                Ok(()) if value == "on" => Ok(()),
+                Err(error) if value == "off" && error.to_string().contains(setting) => Ok(()),
+                result => Err(format!("{result:?}")),
+            })
+            .await;
+        }
+    }
+
+    // The commit waits for the operator's transaction, and must then see its request.
+    let mut tx = store.begin(claim(1, 1, 1)).await.unwrap();
+    store.set_serial(&mut tx, 6);
+    let operator = database.client().await;
+    operator.batch_execute("BEGIN; SELECT metasrv.reload(1)").await.unwrap();
+    let (committed, ()) = tokio::join!(store.commit(tx), async {
+        database.wait_for_session("wait_event_type = 'Lock'").await;
+        operator.batch_execute("COMMIT").await.unwrap();
+    });
+    assert_says(committed, "must be reloaded first");
+    assert_says(commit_with_serial(&store, "SELECT", 7).await, "must be reloaded first");
+    assert_eq!(serial().await, 4);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -81,7 +81,7 @@ impl ChangeLog<Tx> for Postgres {
     }
 
     async fn begin_logged(&self, claim: Claim) -> Result<(Tx, bool)> {
-        self.begin_fenced(claim, true).await
+        self.begin_fenced(claim).await
     }
 
     fn append(&self, tx: &mut Tx, change: Option<Vec<u8>>) {
