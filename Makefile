@@ -161,10 +161,10 @@ tools-tests: etcd postgres chromium nginx s3
 
 # Checks the site's links and the manual's Rust blocks, and runs the commands of the README and the tutorials.
 test-manual: export METASRV_BIN_DIR := $(TARGET)/debug
-test-manual: etcd postgres curl docs
+test-manual: etcd postgres curl docs applications
 	$(CARGO) build $(EVERYTHING)
 	python3 tests/manual/snippets.py
-	python3 tests/manual/tutorials.py
+	PATH="$$PATH:$(TARGET)/applications/bin" python3 tests/manual/tutorials.py
 
 test-install:
 	@if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null && [ -e .git ]; then python3 tests/manual/install.py; \

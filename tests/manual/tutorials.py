@@ -7,6 +7,8 @@ Each page gets one shell, so variables and background jobs last from block to bl
 is run. A comment such as `<!-- test: exact -->` before a block takes these options:
 
     terminal      starts a playground on a terminal of its own, which must stop cleanly at the end of the page
+    terminal=CMD  the same, but runs CMD in place of the block, whose make targets must exist
+    file=NAME     saves a block of any language as this file
     exact         compares numbers too, and allows no output that the page omits
     skip="WHY"    does not run the block, but checks the make targets and crates that it names
     binaries=A,B  with `skip`: the programs that the block's `cargo install` commands must provide
@@ -48,7 +50,7 @@ PAGES = [
     "docs/design/heartbeat.md",
     "examples/heartbeat-handler/README.md",
 ]
-OPTIONS = {"terminal", "exact", "skip", "binaries"}
+OPTIONS = {"terminal", "exact", "skip", "binaries", "file"}
 
 # Seconds that one command, or one condition, may take. The playground allows itself 90 s to start.
 TIMEOUT = 100
@@ -178,7 +180,7 @@ def crates() -> dict[Path, dict[str, Any]]:
 
 def check_skipped(block: Block) -> None:
     """Checks that the make targets, crates, features and programs of a skipped block exist."""
-    if not block.options["skip"]:
+    if block.options.get("skip") == "":
         raise Failure("skip needs a reason")
     installed: set[str] = set()
     for line in "\n".join(step.command for step in block.steps()).splitlines():
@@ -244,8 +246,13 @@ class Reader:
             raise Failure(f"unknown options: {sorted(unknown)}")
         if "skip" in block.options:
             check_skipped(block)
+        elif "file" in block.options:
+            (self.directory / block.options["file"]).write_text(block.text)
         elif "terminal" in block.options:
             [step] = block.steps()
+            if replacement := block.options["terminal"]:
+                check_skipped(block)
+                step = Step(replacement, [])
             self.stop_terminal()
             self.terminal = Terminal(step.command, self.directory, self.environment)
             self.terminal.wait_until_ready(step)
@@ -293,10 +300,11 @@ def stop_descendants() -> None:
 
 
 def check_page(page: str, programs: Path) -> None:
-    blocks = [block for block in read_blocks(page) if block.language in ("sh", "console")]
+    blocks = [block for block in read_blocks(page) if block.language in ("sh", "console") or "file" in block.options]
+    runnable = sum("file" not in block.options for block in blocks)
     written = re.findall(r"^\s*```(?:sh|bash|shell|console)\b", (ROOT / page).read_text(), re.MULTILINE)
-    if not blocks or len(blocks) != len(written):
-        raise Failure(f"{page}: only {len(blocks)} of {len(written)} blocks of commands can be run")
+    if not blocks or runnable != len(written):
+        raise Failure(f"{page}: only {runnable} of {len(written)} blocks of commands can be run")
     with tempfile.TemporaryDirectory(prefix="tutorial-") as directory:
         location = page
         try:
