@@ -96,8 +96,9 @@ async fn a_work_call_that_outlasts_a_move_kills_the_application(without: &str) -
     site.apps.call("work", LONG, |it| it.began > next.began + 0.5).await.unwrap();
     no_late_work(&site)?;
     assert_eq!(first.process.ended(LONG).await.code(), Some(137));
-    assert!(first.process.log().contains("was about to outlast the region's lease"));
-    Ok(())
+    // The leader waits while the sidecar reports a slow stop, so a call that is not killed in time delays the move until `--call-timeout`.
+    let is_in_time = first.process.log().contains("was about to outlast the region's lease");
+    require(is_in_time, || "the call has outlasted the region's lease".to_owned())
 }
 
 async fn the_failover_of_a_killed_application_waits_for_no_lease(without: &str) -> Verdict {
