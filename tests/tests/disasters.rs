@@ -353,6 +353,8 @@ async fn a_new_region_does_not_open_earlier_data(is_bucket: bool) {
 
     site.status(10, &["may belong to another installation", "metactl recover"]).await;
     site.run("recover --yes").await.fails(5, &["keyspace new", "Drop them"]);
+    let recoveries = site.run("events --kind recovery_started -o json").await.rows();
+    assert!(recoveries.is_empty(), "{recoveries:?}");
     assert_eq!(site.run("keyspace drop new --yes").await.code, 0);
     site.recover("").await;
     site.users.assert_intact(&site.cluster.addrs(), now()).await;

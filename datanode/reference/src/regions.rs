@@ -325,7 +325,7 @@ impl RegionStores {
     ) -> Result<Arc<RegionStore>, KeyValueError> {
         self.storage.verify_identity().map_err(storage_error)?;
         if options.kind == OpenAs::Leader {
-            self.bind_installation(served.is_some() || is_recovered(options.epoch))?;
+            self.bind_installation(adopts(options.epoch, served))?;
         }
         let store = self.store(region);
         match options.kind {
@@ -382,6 +382,11 @@ impl RegionStores {
         in_use.insert(region, Arc::downgrade(&store));
         store
     }
+}
+
+/// Returns whether a route is known to mean the stored region: it has served before, or a recovery has adopted it.
+fn adopts(epoch: Epoch, served: Option<Served>) -> bool {
+    served.is_some() || is_recovered(epoch)
 }
 
 fn to_region_error(error: KeyValueError) -> RegionError {
@@ -456,8 +461,14 @@ impl RegionServer for Regions {
         let threads = if request.is_upgrade { &self.io_permits } else { &self.open_permits };
         let source = request.take_over.as_ref().map(|part| self.files.store(part.from));
         if let Some(range) = request.range.clone().filter(|_| !request.is_upgrade) {
-            let store = self.files.store(id);
-            run_blocking(threads, move || store.check_range(epoch, &range)).await.map_err(to_region_error)?;
+            let (files, served) = (Arc::clone(&self.files), request.served);
+            let check = move || {
+                // The ranges of another installation would look like splits that metasrv has lost.
+                files.storage.check_identity().map_err(storage_error)?;
+                files.bind_installation(adopts(epoch, served))?;
+                files.store(id).check_range(epoch, &range)
+            };
+            run_blocking(threads, check).await.map_err(to_region_error)?;
         }
         if request.loss_accepted {
             if let Some(source) = source.clone() {

@@ -135,7 +135,8 @@ impl StorageDirectory {
             Err(error) => return Err(error),
         };
         if found.trim() == wanted {
-            return Ok(());
+            // The folder shows that the file has existed, also if no region belongs to a keyspace.
+            return std::fs::create_dir_all(self.path.join(CATALOG_FOLDER));
         }
         let why = format!(
             "{} holds regions of installation {}, but this datanode belongs to installation {wanted}. Give \
@@ -147,7 +148,8 @@ impl StorageDirectory {
         Err(Error::new(ErrorKind::InvalidData, why))
     }
 
-    /// Returns whether the storage has lost the record of its installation. A catalog is written only after that record.
+    /// Returns whether the storage has lost the record of its installation. The catalog's folder is created after that
+    /// record. The regions alone prove nothing, because format 1 had no such record.
     ///
     /// # Errors
     /// The directory cannot be read.

@@ -7,9 +7,33 @@ use datanode::DataDirectory;
 use super::*;
 
 fn regions(place: &std::path::Path, node: u64) -> Regions {
+    regions_of(0, place, node)
+}
+
+fn regions_of(installation: u64, place: &std::path::Path, node: u64) -> Regions {
     let data = DataDirectory::open(place.join(format!("data-{node}"))).unwrap();
     let storage = StorageDirectory::open(&place.join("shared"), &data).unwrap();
-    Regions::new(storage, Owner { node, directory: node }, Box::new(|| 0), None, false)
+    Regions::new(storage, Owner { node, directory: node }, Box::new(move || installation), None, false)
+}
+
+/// A storage epoch in the error would start a recovery, which gives the earlier regions to the new keyspace.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_region_is_refused_before_it_is_compared_with_an_unbound_directory() {
+    let ending_at = |end: &str| Some(KeyRange { keyspace_id: 1, end: end.into(), ..KeyRange::default() });
+    let request = |range| {
+        let mut request = OpenRequest::new(RegionId(1), Epoch(1));
+        request.range = range;
+        request
+    };
+    for (earlier, new) in [(ending_at("m"), ending_at("g")), (None, None)] {
+        let place = tempfile::tempdir().unwrap();
+        regions_of(7, place.path(), 1).open_for_writing(&request(earlier)).await.unwrap();
+        std::fs::remove_file(place.path().join("shared/installation")).unwrap();
+
+        let error = regions_of(8, place.path(), 2).open_for_writing(&request(new)).await.unwrap_err();
+        assert!(error.message.contains("may belong to another installation"), "{error:?}");
+        assert_eq!(error.storage_epoch, None);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
