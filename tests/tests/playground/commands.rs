@@ -81,10 +81,9 @@ async fn the_printed_commands_and_those_of_the_readme_work() {
     assert_eq!(fencing_state(place).await, "on");
 
     let readme = std::fs::read_to_string(top().join("README.md")).unwrap();
-    let [eval, put, get] = ["eval ", "datanode put ", "datanode get "].map(|start| {
-        let mut typed = readme.lines().map(|line| line.trim_start_matches("$ "));
-        typed.find(|line| line.starts_with(start)).unwrap_or_else(|| panic!("the README lacks `{start}`"))
-    });
+    let typed = readme.lines().filter_map(|line| line.strip_prefix("$ "));
+    let mut typed = typed.skip_while(|command| !command.starts_with("eval "));
+    let [eval, put, get] = [(); 3].map(|()| typed.next().unwrap());
     let run = |command: &str| shell(place, &[eval, REQUIRE_EXPORT, command]);
     run(put);
     assert!(run(get).ends_with("world\n"));
