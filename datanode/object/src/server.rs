@@ -13,7 +13,7 @@ use datanode::{
     RegionStat, RemoteStorage, Served, Storage, StorageOrigin, StoredRegion, TakeOverCheck, TakeOverProposal,
     WriteGuard,
 };
-use metasrv_core::recovery::is_recovered;
+use metasrv_core::recovery::adopts;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::{Semaphore, watch};
 
@@ -330,8 +330,7 @@ impl Drop for ResetOnDrop<'_> {
 }
 
 async fn open_for_writing(node: Arc<Node>, request: OpenRequest) -> Result<(), Error> {
-    node.bind_installation(request.installation, request.served.is_some() || is_recovered(request.epoch))
-        .await?;
+    node.bind_installation(request.installation, adopts(request.epoch, request.served.is_some())).await?;
     let region = node.region_or_insert(request.region);
     let _turn = region.take_turn().await;
     if region.state().epoch.is_some_and(|own| own > request.epoch) {

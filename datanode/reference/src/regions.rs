@@ -13,7 +13,7 @@ use datanode::{
     TakeOverCheck, TakeOverProposal, WriteGuard,
 };
 use metasrv_core::catalog::UNBOUND;
-use metasrv_core::recovery::is_recovered;
+use metasrv_core::recovery::adopts;
 use tokio::sync::{Mutex as AsyncMutex, OwnedSemaphorePermit, Semaphore};
 
 use super::error::{KeyValueError, storage_error};
@@ -325,7 +325,7 @@ impl RegionStores {
     ) -> Result<Arc<RegionStore>, KeyValueError> {
         self.storage.verify_identity().map_err(storage_error)?;
         if options.kind == OpenAs::Leader {
-            self.bind_installation(adopts(options.epoch, served))?;
+            self.bind_installation(adopts(options.epoch, served.is_some()))?;
         }
         let store = self.store(region);
         match options.kind {
@@ -382,11 +382,6 @@ impl RegionStores {
         in_use.insert(region, Arc::downgrade(&store));
         store
     }
-}
-
-/// Returns whether a route is known to mean the stored region: it has served before, or a recovery has adopted it.
-fn adopts(epoch: Epoch, served: Option<Served>) -> bool {
-    served.is_some() || is_recovered(epoch)
 }
 
 fn to_region_error(error: KeyValueError) -> RegionError {
@@ -461,11 +456,11 @@ impl RegionServer for Regions {
         let threads = if request.is_upgrade { &self.io_permits } else { &self.open_permits };
         let source = request.take_over.as_ref().map(|part| self.files.store(part.from));
         if let Some(range) = request.range.clone().filter(|_| !request.is_upgrade) {
-            let (files, served) = (Arc::clone(&self.files), request.served);
+            let (files, has_served) = (Arc::clone(&self.files), request.served.is_some());
             let check = move || {
                 // The ranges of another installation would look like splits that metasrv has lost.
                 files.storage.check_identity().map_err(storage_error)?;
-                files.bind_installation(adopts(epoch, served))?;
+                files.bind_installation(adopts(epoch, has_served))?;
                 files.store(id).check_range(epoch, &range)
             };
             run_blocking(threads, check).await.map_err(to_region_error)?;

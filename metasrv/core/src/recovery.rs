@@ -32,6 +32,13 @@ pub fn is_recovered(epoch: Epoch) -> bool {
     epoch.0 > RESTORE_EPOCH_MARGIN
 }
 
+/// Returns whether a route is known to mean the stored region with its id: it has served before, or a restore or a
+/// recovery has adopted it. Only such a route may bind a storage that has lost the record of its installation.
+#[doc(hidden)]
+pub fn adopts(epoch: Epoch, has_served: bool) -> bool {
+    has_served || is_recovered(epoch)
+}
+
 /// The keys from `start` up to, but not including, `end`. An empty bound means unbounded.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]

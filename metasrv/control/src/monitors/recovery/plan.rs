@@ -13,7 +13,7 @@ use metasrv_base::format::{format_count, format_list};
 use metasrv_core::catalog::{Entry, Index, UNBOUND, drop_epoch};
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::keyspace::check_name;
-use metasrv_core::recovery::{Claim, Owner, Span, is_recovered, partition};
+use metasrv_core::recovery::{Claim, Owner, Span, adopts, partition};
 use metasrv_leader::ControlError;
 use metasrv_proto::admin::{
     KeyRange, Rebuild, RecoverRequest, RecoverResponse, RecoveredKeyspace, RecoveredStorage,
@@ -231,9 +231,8 @@ pub fn plan(
 /// Fails if regions were created on a storage that has lost the record of its installation. Their ids may be those of
 /// stored regions, whose data they would open once the storage is bound.
 fn refuse_new_regions(content: &StorageContent, known: &Metadata) -> Result<(), ControlError> {
-    let is_new = |route: &KnownRoute| {
-        *route.storage == content.id && route.served.0 == 0 && !is_recovered(route.epoch)
-    };
+    let is_new =
+        |route: &KnownRoute| *route.storage == content.id && !adopts(route.epoch, route.served.0 != 0);
     let name = |(id, route): (&RegionId, &KnownRoute)| match route
         .keyspace
         .and_then(|id| known.keyspaces.get(&id))
