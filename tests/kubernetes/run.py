@@ -4,6 +4,18 @@
     run.py TARGET [CASE…]
 
 Each case gets a new cluster from cluster.sh. The exit code says whether all worked and no put was lost; times are met or missed.
+The figures go to TARGET/figures/kubernetes.json, and the logs to TARGET/kubernetes/run.
+
+    dev         restarts, scaling, a full etcd and a lost quorum
+    uncached    restarts without a DNS cache
+    tls         restarts with TLS on IPv6
+    production  three machines, a power failure, and a replaced etcd member
+    embed       the Helm chart with examples/embed
+    sidecar     the Helm chart with examples/sidecar
+    bucket      the Helm chart with MinIO
+
+A case calls `manual("PHRASE")` to get the `sh` block of docs/deploy/containers.md that contains that phrase. Each phrase must
+appear in exactly one block.
 """
 import json
 import os

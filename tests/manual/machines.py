@@ -5,8 +5,8 @@
 
 `old-manual` instead installs a cluster by the manual of 0d3ef40, and upgrades it. `make test-machines` runs both.
 
-Needs root, Docker, and `make etcd s3`. Each `sh` and `console` block runs as it stands, and must have a comment
-`<!-- test: OPTIONS -->`:
+Needs root, Docker, the git history, and `make etcd s3`. Each `sh` and `console` block runs as it stands, and must
+have a comment `<!-- test: OPTIONS -->`:
 
     on=HOST,…      where the block runs, on all hosts at once
     serial         on one host after the other
@@ -20,6 +20,8 @@ Needs root, Docker, and `make etcd s3`. Each `sh` and `console` block runs as it
 
 After each page, and at `before=check-keys`, the test writes more keys and reads back every key that it has written.
 In `pages`, three applications share the cluster. After each stage, they must serve and `status` must be healthy.
+That scenario also follows `status` through a lost bucket, a power cut with a late bucket, and a lost etcd with a
+reboot.
 """
 
 import argparse

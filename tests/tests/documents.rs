@@ -111,12 +111,11 @@ fn functions_of_tests() -> BTreeSet<String> {
     found
 }
 
-/// Goal: the table of behaviours in tests/README.md names tests that exist, and each row names at least one.
+/// Goal: the table of behaviours in tests/behaviours.md names tests that exist, and each row names at least one.
 /// Method: every name in the last columns is a function in a file with tests.
 #[test]
 fn every_behaviour_has_a_test_that_exists() {
-    let readme = read("tests/README.md");
-    let (_, page) = readme.split_once("\n## Behaviours and their tests\n").unwrap();
+    let page = read("tests/behaviours.md");
     let functions = functions_of_tests();
     let mut rows = 0;
     let mut wrong = Vec::new();
@@ -138,7 +137,7 @@ fn every_behaviour_has_a_test_that_exists() {
         );
     }
     assert!(rows >= 25, "the tables of the design have more than {rows} rows");
-    assert!(wrong.is_empty(), "tests/README.md:\n{}", wrong.join("\n"));
+    assert!(wrong.is_empty(), "tests/behaviours.md:\n{}", wrong.join("\n"));
 }
 
 /// Goal: the configuration file to begin with works. Method: `config check`.

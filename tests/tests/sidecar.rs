@@ -1,4 +1,7 @@
 //! `datanode sidecar` with real applications: its guarantees, its place in a cluster, and its treatment of mistakes.
+//!
+//! `guarantees` and `streams` test each guarantee of docs/build/sidecar.md. The deep suite `system` runs each again without its
+//! rule. `applications` runs the servers in `tests/applications/`, whose dependencies `make applications` installs.
 
 mod applications;
 mod cluster;

@@ -6,8 +6,10 @@
 //! - the [`check`] of the recorded requests.
 //!
 //! The modules [`mixed`], [`leader`], [`region`], [`keyspace`], [`fleet`], [`follower`], [`disaster`], [`contain`],
-//! [`sidecar`] and [`heal`] are the runs. [`status`] judges `metactl status` during each of them.
-//! tests/README.md describes them.
+//! [`sidecar`], [`rooms`] and [`heal`] are the runs. [`status`] judges `metactl status` during each of them.
+//!
+//! A *round* injects one fault, heals it, and waits until the cluster has recovered. All times are measured as clients and
+//! datanodes see them, on `CLOCK_BOOTTIME`. tests/README.md explains how to start a run.
 
 pub mod check;
 pub mod contain;

@@ -1,4 +1,15 @@
 //! `make chaos FAULT=sidecar-rooms` and its like: applications that keep their state in memory, behind sidecars with TLS.
+//!
+//! The *planned changes* are a scale-out, a scale-in, a rolling restart, a move, a split and a merge. Each fault has a figure
+//! that must be 0:
+//!
+//! - `sidecar-rooms`: 40 rooms of three WebSockets go through the planned changes, a kill and a pause. One client of every room
+//!   reconnects after each step. `sidecar_split_rooms` is the most rooms whose members kept getting replies from different
+//!   processes after a step. `nginx_split_rooms` is its control, and has no limit.
+//! - `sidecar-state`: 40 counters go through the planned changes, and `close` saves for 3 s.
+//!   `sidecar_state_lost_in_planned_moves` counts the counters that lost an acknowledged increment.
+//! - `sidecar-singleton`: with `--while-owner`, the region moves, its sidecar gets SIGTERM or SIGKILL, and its application gets
+//!   SIGKILL. `sidecar_singleton_overlaps` counts the times that an application ran after its successor had started.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -2,6 +2,15 @@
 //!
 //! Work calls and clients increment counters in PostgreSQL, by the recipe of the manual. Each fault runs under the lease
 //! rules, and with `--allow-overlap` in fencing mode.
+//!
+//! Three sidecars serve six regions. Each round moves, splits and merges regions, first alone and then beside the fault. The
+//! run fails unless both of these figures are 0:
+//!
+//! - `sidecar_lost_writes` counts acknowledged increments that were repeated or are missing.
+//! - `sidecar_overlaps_in_planned_moves` counts work calls that ran beside a newer epoch under the lease rules, while no fault
+//!   was active.
+//!
+//! [`crate::rooms`] has the other faults with this prefix.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -1,4 +1,18 @@
 //! The check at the end of a run: every key is read back from the storage, and its history must be linearizable.
+//!
+//! The metadata must be consistent too. All datanodes are killed and restarted before the keys are read.
+//!
+//! | Operation | Rule |
+//! | --- | --- |
+//! | Acknowledged put | Takes effect between its request and its response |
+//! | Put that the `Router` retried, or that returned `TimedOut` or `Busy` | Never takes effect |
+//! | Put with any other error | Takes effect at most once, at any time after its request |
+//! | Strict get | Returns the value at some instant of the call. A follower may show a running put before the writer does |
+//! | Get with a `max_age` | Returns no value that was overwritten more than `max_age` before the request |
+//! | Scan | Each page counts as a get of every key in its range |
+//!
+//! A key counts as not linearizable if the search for an order takes more than 10 s. Each key is checked separately, so the
+//! values in one scan need not come from the same instant.
 
 pub mod history;
 pub mod linearizability;

@@ -1,4 +1,12 @@
 //! `make chaos FAULT=contain-…`: one bad region, or one bad setting in a rollout, must not spread.
+//!
+//! Four datanodes serve 12 regions on a directory, in fencing mode. Each region has a writer.
+//!
+//! - `contain-poison`: one region holds 64 MiB. For two minutes, each datanode that grows by 32 MiB is killed and restarted. At
+//!   most four processes may die, and all other regions must be writable afterwards.
+//! - `contain-damage`: one region's log is damaged. No other region may move in the minute after its quarantine.
+//! - `contain-rollout`: each rollout has a wrong port, metasrv address, directory or certificate, or a read-only mount. A
+//!   rollout stops at a datanode that fails the readiness probe for 20 s, and may replace only that one.
 
 mod regions;
 mod rollout;

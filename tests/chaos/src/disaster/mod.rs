@@ -1,4 +1,19 @@
 //! `make chaos FAULT=disaster-…`: etcd is erased, the bucket is erased, or the storage is replaced by an older copy.
+//!
+//! Four datanodes serve a range and a hash keyspace in fencing mode. Writers overwrite and delete keys in each, while random
+//! regions split, merge and move. Each recovery waits until `metactl status` offers it, and is one run of
+//! `metactl recover --yes`.
+//!
+//! - `disaster-recover`: one datanode is cut off and keeps writing. etcd and the replicas are erased, and another datanode
+//!   restarts.
+//! - `disaster-backup`: one backup is killed. The next is paused across a kill, more changes and a sweep. The bucket and etcd
+//!   are erased, and the backup is restored.
+//! - `disaster-rewind`: one datanode restarts on an older copy, and the others die. Then the copy replaces the directory or
+//!   bucket.
+//!
+//! The run fails if a key is *wrong* after the recovery: it cannot be read, or lacks its last acknowledged write. After a
+//! backup or a rewind, only the writes from before the copy count. Until the recovery from a rewind, a read may fail, but must
+//! not return a wrong value (`rewind_silent_wrong_reads`).
 
 mod rounds;
 mod site;

@@ -1,4 +1,16 @@
 //! `make chaos FAULT=heal-…`: after each fault, several applications on one TLS cluster must heal without a command.
+//!
+//! A routed application, a worker, `accounts` and the key-value store share one cluster on loopback, with default settings.
+//! Each has three processes and four regions. A process that exits is restarted after 2 s.
+//!
+//! `heal_worst_s` is the longest time from the end of a fault until every region has taken a write. After each round, every
+//! process must be ready, and `status` healthy. A worker of a bad release must never become ready. The run also fails unless
+//! these figures are 0:
+//!
+//! - `heal_regions_stuck` counts the regions that take no write within 60 s after a fault.
+//! - `heal_neighbour_failovers_held` counts the rounds of `heal-kill-pool` in which the process of the other pool did not fail
+//!   over while the first pool's processes were down.
+//! - `heal_lost_writes` counts the acknowledged writes that are missing.
 
 mod clients;
 mod site;

@@ -1,4 +1,9 @@
 //! `make chaos FAULT=keyspace-…`: regions are split and merged under writers, and the leader or a datanode is killed meanwhile.
+//!
+//! Three datanodes serve a keyspace of eight regions. A round is one split or merge, while a client in each half of the range
+//! sends a put every 2 ms. The round's *gap* is the longest time between two acknowledged puts of the same client.
+//!
+//! The run fails after a lost put, a double writer or inconsistent metadata. Only the directory storage records double writers.
 
 mod round;
 pub mod run;

@@ -1,4 +1,23 @@
 //! `make chaos FAULT=leader-…` and `FAULT=etcd-…`: the leader or etcd fails under the heartbeats of many datanodes.
+//!
+//! The cluster has three etcd members, three replicas, and 200 datanodes with 20 regions each. All timing settings have their
+//! defaults. The datanodes run in this process, at nice 10 in a release build. etcd keeps its data in memory. [`Fault`] lists
+//! the faults, and [`summary`] explains the columns of the report.
+//!
+//! `leader-connections` is the control for `leader-kill`. It breaks the same connections but needs no election, so it shows how
+//! long the datanodes take just to reconnect.
+//!
+//! A heartbeat is *accepted* if the leader responds with a lease and the SDK accepts that response. One heartbeat a second is
+//! too coarse to time an election. The run therefore opens an extra stream, called a *witness*, to each replica.
+//!
+//! The run fails unless these totals over all rounds are 0:
+//!
+//! - *Double leader instants.* A datanode accepted a lower term after a higher one, or a witness got a lease from the old
+//!   leader after a new leader had granted one. A grant before a deposed leader's own deadline counts as an *overlapping grant*
+//!   instead. That overlap is safe, because no region changes its writer during that time.
+//! - *Lost writes.* A client creates two regions a second. Each acknowledged region must exist exactly once at the end, on the
+//!   same datanode, and its epoch must not have decreased.
+//! - *Regions moved.* This is the sum of the column *moved*.
 
 pub mod page;
 pub mod round;

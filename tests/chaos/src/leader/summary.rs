@@ -1,6 +1,25 @@
 //! Rounds as figures and as rows of a table, each beside its target.
 //!
 //! A target on time is met or missed; that decides nothing. What decides is safety: [`Safety::holds`].
+//!
+//! | Column | Meaning |
+//! | --- | --- |
+//! | longest gap | The longest time between two accepted heartbeats of one datanode |
+//! | gap − interval | That gap minus the heartbeat interval of 1,000 ms |
+//! | gap while the replica returns | The longest gap after the replica's restart, which *longest gap* excludes |
+//! | serving | From the fault until a new leader first grants a lease |
+//! | leaderless | From the old leader's last accepted heartbeat to the new leader's first |
+//! | leased again | From etcd's first write after a lost quorum until every region has a lease |
+//! | read-only | Regions that lost the right to write, in the worst round |
+//! | moved, leader changes | Regions that moved or disappeared, and new leaders, over all rounds |
+//! | stolen | The share of processor time that the host gave to other virtual machines |
+//! | refused by the fence | Rounds in which etcd rejected a write of the replaced leader. A low count is harmless |
+//!
+//! For `etcd-quorum-loss`, *serving* includes the 30 s without a quorum. *Leaderless* is not a useful measure if the old leader
+//! keeps running, because that leader may answer heartbeats until its successor starts.
+//!
+//! A round is *calm* if at most 10% was stolen. For the faults of [`Fault::is_fine`], the run repeats a round that is not calm,
+//! up to twice the requested rounds. If any round is calm, *longest gap*, *serving* and *leaderless* use only the calm rounds.
 
 use std::time::Duration;
 

@@ -1,4 +1,16 @@
 //! `make chaos FAULT=mixed`: clients put, get and scan while many kinds of faults overlap.
+//!
+//! In each round, 48 clients run for 36 s, on six datanodes and two keyspaces with followers. Every fourth client tries an
+//! outdated route first, so that requests reach replaced datanodes. [`faults::LANES`] lists the kinds of faults. A datanode
+//! exits if it starts while its bucket is down, so use `--only` to leave out the kills of datanodes when you select `storage-`
+//! on S3.
+//!
+//! Every kind of fault must take effect at least once, two faults must overlap, and a round must average 10,000 operations.
+//! After the faults, every key must be writable, and the round must pass the [`crate::check`].
+//!
+//! On PostgreSQL, each round runs with a synchronous standby, and again with an asynchronous one. Each put also deposits 1, and
+//! `mixed_wrong_balances` counts the keys whose balance is not the sum of their stored deposits. The asynchronous standby may
+//! lose acknowledged puts, so the histories of those rounds cannot fail the run.
 
 pub mod faults;
 mod injector;

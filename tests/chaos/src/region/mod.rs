@@ -1,4 +1,27 @@
 //! `make chaos FAULT=region-…`: datanodes fail or regions move, under one writer for each region.
+//!
+//! The cluster has three etcd members, three replicas, and six datanodes with 50 regions each on one in-memory directory. A
+//! fault of one datanode hits the one with the most regions. Later rounds are slower, because a datanode reads a region's whole
+//! log when it opens the region. [`RegionFault`] lists the faults, and [`summary`] explains the columns of the report.
+//!
+//! A region's *gap* is the longest time between two of its acknowledged puts in one round. It includes the time between puts:
+//! 20 ms when a datanode fails, 2 ms in a migration, and 4 ms while a drain moves that region. Unaffected regions get a put
+//! about every 500 ms, as do all regions in `region-half-blackhole`, `region-fenced-load` and `region-outage`. A rejected put
+//! is retried after 5 ms, and one with an unknown outcome after 20 ms.
+//!
+//! Before `region-fenced-hang` and `region-fenced-cut`, the run waits about a minute, because fast failover is suspended for
+//! that long after an election. In drains, stops and rolling restarts, puts share one gRPC stream per datanode, and clients and
+//! datanodes run at nice -2. The run never skips a round or adjusts a time because of processor stalls or steal time.
+//!
+//! The run fails unless the columns *unfinished* and *store findings*, and these totals, are 0:
+//!
+//! - *Overlapping writers* and *writes of an older epoch accepted.* Before a datanode acknowledges a put, it logs its process,
+//!   the epoch, and when it checked its right to write. From these *noted puts*, the run computes each writer's periods, and
+//!   searches them for overlaps.
+//! - *Lost puts.* After each round, each key must hold its last acknowledged value. At the end, the regions' files must contain
+//!   as many puts as were acknowledged.
+//! - *Stale reads.* A strict read missed a put that was acknowledged before the read began.
+//! - *Missed changes of routes.* One of two watching clients missed a change, or went back to an older route.
 
 mod late;
 mod load;

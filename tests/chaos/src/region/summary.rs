@@ -1,6 +1,25 @@
 //! Rounds of regions as figures and as rows of a table, each beside its target.
 //!
 //! A target on time is met or missed; that decides nothing. What decides is safety: [`Safety::holds`].
+//!
+//! | Column | Meaning |
+//! | --- | --- |
+//! | regions, gap | The number of measured regions in all rounds, and percentiles of their gaps |
+//! | worst of a round | Percentiles of each round's longest gap |
+//! | over after | From the fault until every affected region is writable on another datanode |
+//! | unfinished | Procedures that did not end within 90 s after the leader was killed |
+//! | store findings | Inconsistencies in the metadata |
+//! | moved | Regions that moved although the fault did not affect them |
+//! | said | An additional result, which depends on the fault |
+//!
+//! | Fault | said | Other columns |
+//! | --- | --- | --- |
+//! | `region-stop`, `region-rolling-restart` | The longest gap in a control period. It is never subtracted | |
+//! | `region-drain` | The leader's first estimate of the drain's duration | *over after* ends with the drain |
+//! | `region-half-blackhole` | The leader's reason for postponing the failovers | *over after* starts when the network heals |
+//! | `region-fenced-hang`, `region-fenced-cut` | The puts that the replaced datanode rejected | |
+//! | `region-fenced-load` | The regions that moved, and the most moves of one | *moved* counts all regions that moved |
+//! | `region-outage` | The longest gaps between puts and between reads in each phase | *over after* spans both outages |
 
 use std::time::Duration;
 

@@ -1,4 +1,10 @@
 //! The fault matrix of the leader and region runs: the loop over a fault's rounds, and the table and page at the end.
+//!
+//! Times are in milliseconds. The column *build* is the measured commit, with `+` for uncommitted changes. The columns *target*
+//! and *met* give the fault's time target, and whether the rounds met it.
+//!
+//! The page is written after a complete run without failures, or with `--write`. A fault that did not run keeps its row from
+//! the previous page.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,4 +1,7 @@
 //! Figures, their limits, and the worst value of each over rounds and storages.
+//!
+//! A figure that exceeds its [`Figure::at_most`] fails the run. Percentiles use the nearest-rank method, so the p99 of fewer
+//! than 100 values is their maximum.
 
 pub mod matrix;
 

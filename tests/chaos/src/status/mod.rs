@@ -1,6 +1,17 @@
 //! Compares `metactl status` with what the clients see, in every world of a run.
 //!
 //! Most faults are too short to score, so each full run ends with one round of [`long_fault`].
+//!
+//! The faults `leader-`, `etcd-`, `region-` and `disaster-` have clients of their own, so only that closing round scores there.
+//!
+//! A run fails unless both of these figures are 0:
+//!
+//! - `false_healthy_seconds` is the time in which a key has failed for over 15 s, and `status` exits with 0. It is a part of
+//!   `long_failure_seconds`.
+//! - `false_alarm_seconds` is the time in which all puts have succeeded for over 60 s, and `status` reports a region whose
+//!   writer is missing or in doubt. It is a part of `long_success_seconds`.
+//!
+//! A result of `status` counts only if a later put has the same outcome, since a key can recover between two puts.
 
 pub mod evidence;
 pub mod long_fault;
