@@ -14,7 +14,7 @@ export PROPTEST_RNG_SEED=1 PROPTEST_DISABLE_FAILURE_PERSISTENCE=true
 
 # One line of JSON for each compiled target. These are the programs of `make test`.
 built=$("${CARGO:-cargo}" test --no-run --lib --message-format json-render-diagnostics -p metasrv-features \
-    -p metasrv-core -p metasrv-store -p metasrv-control -p metasrv-client -p datanode -p datanode-object)
+    -p metasrv-core -p metasrv-store -p metasrv-control -p metasrv-client -p datanode -p datanode-object -p datanode-sidecar)
 
 # Runs the tests of $package that match $tests, with the rule $1 disabled. Sets $status, $output and $command.
 run() {
@@ -119,8 +119,8 @@ try SearchIsLimited metasrv-core quarantine
 try CallsMustOverlap metasrv-core impairment
 try KeyspaceMustExist metasrv-control fleet::applications
 try KeyspaceMustBeOwn metasrv-control fleet::applications
-try LostKeyspaceReturns datanode sidecar::keyspace
-try DroppedKeyspaceStays datanode sidecar::keyspace
+try LostKeyspaceReturns datanode-sidecar keyspace
+try DroppedKeyspaceStays datanode-sidecar keyspace
 try RenewalEndsNoWrite datanode write_progress
 try BacklogSlowsPace metasrv-control fleet::overload::a_leader_that_is_behind_sheds
 try LateProbeIsNoEvidence metasrv-control fleet::overload::a_probe_that_times_out

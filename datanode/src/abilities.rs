@@ -45,6 +45,12 @@ pub struct Abilities<'a> {
     pub progress: Option<&'a dyn Progress>,
     /// Describes where the storage is.
     pub storage_origin: Option<&'a StorageOrigin>,
+    /// Whether the server reports a slow stop: see `with_slow_stop`.
+    pub(crate) stops_slowly: bool,
+    /// Whether the server has no data that belongs to an installation: see `without_stored_regions`.
+    pub(crate) stores_no_regions: bool,
+    /// Whether the server reports its calls, and if so, whether it needs a trial: see `with_call_reports`.
+    pub(crate) call_trial: Option<bool>,
 }
 
 impl<'a> Abilities<'a> {
@@ -118,6 +124,34 @@ impl<'a> Abilities<'a> {
     #[must_use]
     pub fn with_storage_instance(self, storage_instance: Option<&'a str>) -> Self {
         Abilities { storage_instance, ..self }
+    }
+}
+
+/// The abilities that the compatibility promise does not cover. Offer them from the start.
+#[cfg(feature = "internal")]
+#[doc(hidden)]
+impl Abilities<'_> {
+    /// Makes a migration wait while a region is still stopping, also beyond its lease.
+    ///
+    /// The server must end its writes by itself when their guards expire. It must not depend on
+    /// [`end_writes`](crate::RegionServer::end_writes) to make them durable.
+    #[must_use]
+    pub fn with_slow_stop(self) -> Self {
+        Abilities { stops_slowly: true, ..self }
+    }
+
+    /// Declares that the server stores nothing about its regions. `metactl recover` then does not wait for its storage,
+    /// and the process joins an installation that replaces its own.
+    #[must_use]
+    pub fn without_stored_regions(self) -> Self {
+        Abilities { stores_no_regions: true, ..self }
+    }
+
+    /// Makes metasrv judge the process by [`record_call`](crate::RegionAliveKeeper::record_call). The process is ready
+    /// only while its keyspace exists, and with `needs_trial` only after a call has succeeded.
+    #[must_use]
+    pub fn with_call_reports(self, needs_trial: bool) -> Self {
+        Abilities { call_trial: Some(needs_trial), ..self }
     }
 }
 

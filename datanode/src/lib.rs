@@ -115,15 +115,15 @@ pub mod fencing;
 mod halves;
 mod heartbeat;
 mod instructions;
+#[cfg(feature = "internal")]
+#[doc(hidden)]
+pub mod internal;
 mod lease;
 mod mutex;
 mod open_request;
 mod region_server;
 mod response_handler;
 pub mod shard;
-#[cfg(feature = "sidecar")]
-#[doc(hidden)]
-pub mod sidecar;
 mod storage_id;
 mod supervisor;
 #[cfg(feature = "testing")]

@@ -41,7 +41,7 @@ const STABLE_RUN_TIME: Duration = Duration::from_secs(10);
 const CERTIFY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time that an exiting supervisor waits for its last exit certificates to be delivered.
-pub(crate) const FINAL_CERTIFY_TIMEOUT: Duration = Duration::from_secs(2);
+pub const FINAL_CERTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of exit certificates in flight. Below this limit, a restart does not wait for metasrv's
 /// response.
@@ -169,7 +169,7 @@ impl Supervisor {
 }
 
 /// Returns the report that a process of the client's node has exited.
-pub(crate) fn exit_certificate(
+pub fn exit_certificate(
     client: &MetaClient,
     incarnation: Incarnation,
     status: ExitStatus,
@@ -190,7 +190,7 @@ pub(crate) fn exit_certificate(
 }
 
 /// The signals that stop a supervisor. Each is forwarded to the worker.
-pub(crate) struct StopSignals {
+pub struct StopSignals {
     terminate: Signals,
     interrupt: Signals,
     /// `None` if the process was started with SIGHUP ignored, as by `nohup`.
@@ -199,6 +199,7 @@ pub(crate) struct StopSignals {
 }
 
 impl StopSignals {
+    /// Installs the signal handlers.
     pub fn install() -> Result<StopSignals> {
         Ok(StopSignals {
             terminate: signal(SignalKind::terminate())?,

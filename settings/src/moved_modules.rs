@@ -15,6 +15,7 @@ const MOVED: &[(&str, &str)] = &[
     ("datanode::region_work", "datanode::instructions::region_work"),
     ("datanode::response", "datanode::response_handler"),
     ("datanode::session", "datanode::heartbeat::session"),
+    ("datanode::sidecar", "datanode_sidecar"),
     ("metasrv::actor", "metasrv_base::actor"),
     ("metasrv::authorization", "metasrv_base::authorization"),
     ("metasrv::certificates", "metasrv_base::certificates"),
@@ -142,6 +143,8 @@ mod tests {
         for filter in ["metasrv::leader::ranges=debug", "metasrv_leader::ranges=debug"] {
             assert!(has(filter, "metasrv_leader::routes::ranges=debug"));
         }
+        assert!(has("datanode::sidecar=debug", "datanode_sidecar=debug"));
+        assert!(has("datanode::sidecar::life=off", "datanode_sidecar::life=off"));
         let nested = "metasrv::control=debug,metasrv::control::ports=off";
         assert!(has(nested, "metasrv_control::procedures=debug"));
         assert!(has(nested, "metasrv_control::monitors::ports=off"));

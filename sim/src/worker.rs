@@ -81,7 +81,6 @@ async fn live(process: &Process, network: NetworkOf, common: &Common, jobs: Jobs
     (options.interval, options.incarnation) = (common.interval, Some(incarnation));
     let task = HeartbeatTask::with_clock(options.with_keyspaces([KEYSPACE]), process.clock.clone());
     let task = task.map_err(|error| error.to_string())?;
-    task.keeper().act_as_sidecar(true);
     process.attach(task.keeper());
     app.keeper.get_or_init(|| Arc::downgrade(task.keeper()));
     task.start();
@@ -182,6 +181,10 @@ impl RegionServer for App {
 
     fn storage(&self) -> Option<datanode::Storage> {
         Some(datanode::Storage { id: KEYSPACE.to_owned(), fences: false })
+    }
+
+    fn abilities(&self) -> datanode::Abilities<'_> {
+        datanode::Abilities::default().with_slow_stop().without_stored_regions().with_call_reports(true)
     }
 
     fn takes_ranges(&self) -> bool {

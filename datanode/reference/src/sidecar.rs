@@ -9,8 +9,8 @@ use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use datanode::shard::http::Listener;
-use datanode::sidecar::{Config, KeySource, Ports, RoutePattern, Rule};
 use datanode::{NodeInfo, end_with_parent};
+use datanode_sidecar::{Config, KeySource, Ports, RoutePattern, Rule};
 use metasrv_client::{MetaClient, MetaClientConfig, Role, parse_address};
 use metasrv_core::{automatic_id, keyspace};
 use metasrv_settings::{address, log_filter, value};
@@ -263,7 +263,7 @@ pub async fn run(settings: Settings) -> Result<(u8, Option<String>), CommandFail
     let mut launcher = Command::new("/proc/self/exe");
     let parent = config.has(Rule::AppEndsWithSidecar).then(|| format!("--parent={}", std::process::id()));
     launcher.arg0("datanode").arg(LAUNCH_COMMAND).args(parent).arg("--").args(command);
-    let exit = datanode::sidecar::run(config, launcher, Ports { advertised, public, status }).await;
+    let exit = datanode_sidecar::run(config, launcher, Ports { advertised, public, status }).await;
     Ok((exit.code, exit.why))
 }
 

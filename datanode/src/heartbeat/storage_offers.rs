@@ -53,7 +53,8 @@ pub(crate) async fn run(shared: Arc<HeartbeatState>) {
 
 /// Makes one offer, and sends the pages that the replica requests. Returns the leader that the replica names.
 async fn offer(shared: &HeartbeatState, addr: &str) -> Option<String> {
-    let (client, is_sidecar, mut page) = (&shared.client, shared.keeper.health.is_sidecar(), None);
+    let (client, mut page) = (&shared.client, None);
+    let stores_no_regions = shared.keeper.server.abilities().stores_no_regions;
     loop {
         let limit = if page.is_some() { PAGE_TIMEOUT } else { OFFER_TIMEOUT };
         let request = OfferStorageRequest {
@@ -63,10 +64,10 @@ async fn offer(shared: &HeartbeatState, addr: &str) -> Option<String> {
             installation: client.installation(),
             term: client.highest_term(),
             page,
-            is_sidecar,
+            is_sidecar: stores_no_regions,
         };
         let response = client.offer_storage(addr, request, limit).await.ok()?;
-        if is_sidecar {
+        if stores_no_regions {
             client.follow_installation(response.replaces, response.installation);
         }
         let rejection = match response.installation {
@@ -81,8 +82,8 @@ async fn offer(shared: &HeartbeatState, addr: &str) -> Option<String> {
         let Some(after) = response.list_after_region_id else {
             return Some(response.leader).filter(|leader| !leader.is_empty());
         };
-        // A replica of an older release asks a sidecar too, and fails the recovery after an error.
-        page = Some(if is_sidecar { StoragePage::default() } else { list(shared, after).await });
+        // A replica of an older release asks such a server too, and fails the recovery after an error.
+        page = Some(if stores_no_regions { StoragePage::default() } else { list(shared, after).await });
     }
 }
 

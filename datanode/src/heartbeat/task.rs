@@ -519,9 +519,8 @@ async fn run(shared: &Arc<HeartbeatState>, parts: TaskInputs) -> TaskEnd {
     if shared.has_storage_check {
         background.spawn(storage_checks::check_storage(Arc::clone(&shared.keeper)));
     }
-    if shared.storage.is_some()
-        && (shared.keeper.server.abilities().catalog.is_some() || shared.keeper.health.is_sidecar())
-    {
+    let abilities = shared.keeper.server.abilities();
+    if shared.storage.is_some() && (abilities.catalog.is_some() || abilities.stores_no_regions) {
         background.spawn(storage_offers::run(Arc::clone(shared)));
     }
     let node = DatanodeSession::new(Arc::clone(shared), replies);

@@ -60,7 +60,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// then.
 const URGENT_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time after which a sidecar replies that it is still stopping a region. metasrv then waits for it.
+/// Time after which a server with a slow stop replies that it is still stopping a region. metasrv then waits for it.
 ///
 /// Other datanodes send no such reply. metasrv would move their region once the replies cease and the lease has ended,
 /// although writes that only [`RegionServer::end_writes`] makes durable may be missing.
@@ -176,7 +176,7 @@ impl InstructionExecutor {
             return (None, InstructionReply::default());
         };
         let term = message.instruction.term;
-        let may_stop_slowly = action == Action::Downgrade && self.keeper.is_sidecar();
+        let may_stop_slowly = action == Action::Downgrade && self.server.abilities().stops_slowly;
         let (reply_timeout, overdue_age) = match (may_stop_slowly, action.is_urgent()) {
             (true, _) => (SLOW_STOP_AGE, Duration::ZERO),
             (false, true) => (URGENT_REPLY_TIMEOUT, OVERDUE_AGE),
@@ -348,9 +348,9 @@ impl InstructionExecutor {
     }
 
     /// Returns the time to wait for in-flight writes. On a remote storage, a write may first have to open a
-    /// database. A sidecar ends its calls by itself when their guards expire.
+    /// database. A server with a slow stop ends its writes by itself when their guards expire.
     fn write_drain_timeout(&self) -> Duration {
-        if self.keeper.is_sidecar() && !self.keeper.is_fenced() {
+        if self.server.abilities().stops_slowly && !self.keeper.is_fenced() {
             return OVERDUE_AGE;
         }
         WRITE_DRAIN_TIMEOUT + self.server.abilities().open_time()

@@ -22,6 +22,7 @@ use metasrv_proto::admin::KeyRange;
 use metasrv_proto::meta;
 use tokio::sync::Notify;
 
+use crate::lease::calls::CallLog;
 use crate::lease::common_lease::{CommonGrants, CommonLease, RegionSetRenewal, SentRegionSet};
 use crate::lease::followers::FollowerTable;
 use crate::lease::open_regions::{OpenRegions, record_units};
@@ -138,11 +139,11 @@ impl RegionAliveKeeper {
             clock,
             supports_until_refused: server.writes_until_refused() && storage_fences,
             storage_fences,
+            health: HealthTracker::new(server.abilities().call_trial.map(CallLog::new)),
             server,
             regions: RwLock::default(),
             writes: Mutex::default(),
             active_regions: Arc::default(),
-            health: HealthTracker::default(),
             stopped: Mutex::default(),
             all_stopped: AtomicBool::new(false),
             given_up: GivenUpRegions::default(),

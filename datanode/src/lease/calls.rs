@@ -1,4 +1,4 @@
-//! [`CallLog`]: the results of a sidecar's hooks, by which metasrv judges it.
+//! [`CallLog`]: the results of a process's calls of its application, by which metasrv judges it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use metasrv_core::id::RegionId;
 use metasrv_proto::admin::{HookCalls, StorageChecks};
 use tokio::time::Instant;
 
-/// Time without a call after which failures are forgotten, so that a sidecar that has lost its regions gets another
+/// Time without a call after which failures are forgotten, so that a process that has lost its regions gets another
 /// trial. Each failed trial interrupts one region, so the time grows.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(30 * 60));
 
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sidecar_fails_only_while_no_open_region_works() {
+    fn a_process_fails_only_while_no_open_region_works() {
         let mut log = CallLog::new(false);
         let results = [(1, true), (2, false), (1, true), (2, true), (1, false)];
         assert_eq!(
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_sidecar_that_has_failed_asks_for_trials_at_growing_intervals() {
+    async fn a_process_that_has_failed_asks_for_trials_at_growing_intervals() {
         let mut log = CallLog::new(false);
         assert!(!log.report(false).wants_trial);
         for seconds in [60, 120, 240] {

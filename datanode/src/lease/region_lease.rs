@@ -283,6 +283,7 @@ impl RegionLeaseHandle {
     }
 
     /// Returns whether writes to the region were stopped under its current epoch.
+    #[cfg(feature = "internal")]
     pub(crate) fn is_stopped(&self) -> bool {
         self.lock_state().is_stopped()
     }

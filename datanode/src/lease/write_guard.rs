@@ -67,8 +67,9 @@ impl WriteGuard {
     }
 
     /// Takes the deadline of a later guard. Unlike replacing the guard, this does not count as the end of a write.
-    #[cfg(feature = "sidecar")]
-    pub(crate) fn extend(&mut self, mut later: WriteGuard) {
+    #[cfg(feature = "internal")]
+    #[doc(hidden)]
+    pub fn extend(&mut self, mut later: WriteGuard) {
         self.until = later.until;
         later._ticket.is_clone = metasrv_core::guard::Safeguard::RenewalEndsNoWrite.is_enabled();
     }

@@ -58,7 +58,7 @@ pub struct WriteHealth {
 pub(crate) struct HealthTracker {
     state: Mutex<State>,
     pub(crate) requests: RequestLog,
-    /// `None` unless the datanode is a sidecar.
+    /// `None` unless the server reports its calls.
     pub(crate) calls: Mutex<Option<CallLog>>,
     /// Whether the datanode is an application that cannot serve without its keyspace.
     pub(crate) needs_keyspace: AtomicBool,
@@ -99,6 +99,11 @@ struct CheckRun {
 }
 
 impl HealthTracker {
+    pub(crate) fn new(calls: Option<CallLog>) -> HealthTracker {
+        let needs_keyspace = AtomicBool::new(calls.is_some());
+        HealthTracker { calls: Mutex::new(calls), needs_keyspace, ..HealthTracker::default() }
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -170,10 +175,6 @@ impl HealthTracker {
         }
         self.alerted.notify_one();
         self.changed.notify_one();
-    }
-
-    pub(crate) fn is_sidecar(&self) -> bool {
-        lock(&self.calls).is_some()
     }
 
     /// Returns whether heartbeats must ask the leader if this process is ready.

@@ -128,7 +128,7 @@ mod tests {
         }
     }
 
-    #[cfg(feature = "sidecar")]
+    #[cfg(feature = "internal")]
     #[test]
     fn a_blocked_call_is_stuck_although_its_guard_is_renewed() {
         let (active, mut sampler) = (Arc::new(ActiveRegions::default()), ProgressSampler::default());

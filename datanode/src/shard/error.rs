@@ -17,7 +17,8 @@ use crate::{NotAdmitted, RegionError, TrackedRequest};
 /// The gRPC metadata key and HTTP header that mark a reply as [`RETRY`] or [`UNKNOWN`]. Forwarding repeats
 /// only marked replies, so a service may use any status code for its own errors.
 pub(super) const OUTCOME: &str = "metasrv-outcome";
-pub(crate) const RETRY: &str = "retry";
+/// The outcome of a request that had no effect.
+pub const RETRY: &str = "retry";
 pub(super) const UNKNOWN: &str = "unknown";
 
 /// The beginning of the message of an [`Error::Retry`] that refuses a write under overload. A new variant would
@@ -116,7 +117,7 @@ impl From<Error> for RegionError {
 }
 
 /// Records the outcome of a request that its region had admitted.
-pub(crate) fn record_outcome(request: TrackedRequest<'_>, error: Option<&Error>) {
+pub fn record_outcome(request: TrackedRequest<'_>, error: Option<&Error>) {
     match error {
         None => request.succeeded(),
         Some(Error::Rejected(_) | Error::Fenced { .. }) => request.refused(),
@@ -137,7 +138,8 @@ pub(super) fn status_with_outcome(outcome: Option<&'static str>, message: String
     status
 }
 
-pub(crate) fn has_outcome(status: &Status, outcome: &str) -> bool {
+/// Returns whether a status is marked with this outcome.
+pub fn has_outcome(status: &Status, outcome: &str) -> bool {
     status.metadata().get(OUTCOME).is_some_and(|mark| mark == outcome)
 }
 

@@ -55,21 +55,26 @@ impl PossibleWrite {
 /// Finds the kind of keyspace to recommend if the keyspace does not exist.
 type FindKind = Box<dyn Fn() -> BoxFuture<'static, Option<KeyspaceKind>> + Send + Sync>;
 
-/// Forwards the requests of one keyspace, for the shard layer and the sidecar.
-pub(crate) struct Forwarder {
+/// Forwards the requests of one keyspace.
+pub struct Forwarder {
+    /// The client for metasrv.
     pub client: MetaClient,
     keyspace: String,
     find_kind: FindKind,
     metrics: Arc<Metrics>,
+    /// Time limit of a request, with all its attempts.
     pub limit: Duration,
+    /// The routes of the cluster.
     pub routes: RouteCache,
     router: OnceCell<Router>,
     /// Counts the requests in progress: each holds a clone of this `Arc`.
     requests: Arc<()>,
+    /// Whether the node is shutting down.
     pub is_stopping: AtomicBool,
 }
 
 impl Forwarder {
+    /// Creates a forwarder, which fetches no route until it is used.
     pub fn new(
         client: MetaClient,
         keyspace: &str,
@@ -121,6 +126,7 @@ impl Forwarder {
         Err(Error::Retry(why))
     }
 
+    /// Calls `send` with the route of the key's owner, and retries within `limit` where that is safe.
     pub async fn forward<T, F: Future<Output = Result<T, Status>>>(
         &self,
         key: &[u8],
@@ -207,6 +213,7 @@ impl Forwarder {
         }
     }
 
+    /// Marks the node as shutting down.
     pub fn begin_stop(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
     }

@@ -4,22 +4,26 @@
 mod registry;
 
 #[cfg(feature = "metrics")]
-pub(crate) use registry::Metrics;
+pub use registry::Metrics;
 
 /// A call whose duration and errors are measured.
 #[derive(Clone, Copy)]
-pub(crate) enum Operation {
+pub enum Operation {
+    /// A write.
     Write,
+    /// A read.
     Read,
     /// The part of a write before it has the region's write lock.
     Queue,
+    /// A request to another node.
     Forward,
+    /// The loading of a region's state.
     Load,
-    /// A sidecar's call of the hook `work`.
-    #[cfg(feature = "sidecar")]
+    /// A call that lets an application work on a region.
+    #[cfg(feature = "internal")]
     Work,
-    /// A routed request that a sidecar passes to its application.
-    #[cfg(feature = "sidecar")]
+    /// A routed request that is passed to an application.
+    #[cfg(feature = "internal")]
     Request,
 }
 
@@ -52,7 +56,7 @@ impl ReloadCause {
 }
 
 #[cfg(not(feature = "metrics"))]
-pub(crate) struct Metrics;
+pub struct Metrics;
 
 #[cfg(not(feature = "metrics"))]
 impl Metrics {

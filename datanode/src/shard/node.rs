@@ -40,7 +40,7 @@ const FAILOVER_WAIT: Duration = Duration::from_secs(20);
 const SHARED_OUTAGE_WAIT: Duration = Duration::from_secs(60);
 
 /// Longest time that a request waits here for a region that is being split, merged or moved.
-pub(crate) const ADMIT_WAIT: Duration = Duration::from_secs(1);
+pub const ADMIT_WAIT: Duration = Duration::from_secs(1);
 
 /// Interval at which a request checks whether the new epoch of its region is ready.
 pub(super) const REOPEN_POLL: Duration = Duration::from_millis(1);

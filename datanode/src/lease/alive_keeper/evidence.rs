@@ -1,12 +1,9 @@
 //! The calls through which a service gives and reads the evidence of whether it can serve.
 
-use std::sync::atomic::Ordering;
-
 use metasrv_core::id::{Epoch, RegionId};
 use tokio::time::Instant;
 
 use super::RegionAliveKeeper;
-use crate::lease::calls::CallLog;
 use crate::lease::requests::{MAX_ERROR_BYTES, RequestKind, TrackedRequest};
 use crate::lease::truncate_error;
 use crate::lease::write_health::WriteHealth;
@@ -29,20 +26,7 @@ impl RegionAliveKeeper {
         self.health.requests.begin(region, kind)
     }
 
-    /// Makes metasrv judge this process as a sidecar, by [`record_call`](Self::record_call). With `needs_trial`, it is
-    /// ready only after a call has succeeded. Call this before the heartbeats start.
-    #[doc(hidden)]
-    pub fn act_as_sidecar(&self, needs_trial: bool) {
-        *lock(&self.health.calls) = Some(CallLog::new(needs_trial));
-        self.health.needs_keyspace.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns whether [`act_as_sidecar`](Self::act_as_sidecar) was called.
-    pub(crate) fn is_sidecar(&self) -> bool {
-        self.health.is_sidecar()
-    }
-
-    /// Records the result of a sidecar's call of its application.
+    /// Records the result of a call of the application. Does nothing without the ability `with_call_reports`.
     #[doc(hidden)]
     pub fn record_call(&self, region: RegionId, began: Instant, error: Option<&str>) {
         let error = error.map(|error| truncate_error(error, MAX_ERROR_BYTES));

@@ -29,14 +29,14 @@ use crate::tls::{self, ClientTls};
 /// The protocol that nodes offer each other through ALPN.
 pub(super) const PROTOCOL: &[u8] = b"http/1.1";
 
-/// The protocol of sidecars whose applications speak HTTP/2.
+/// The protocol of nodes that also speak HTTP/2.
 pub(super) const HTTP2_PROTOCOL: &[u8] = b"h2";
 
 /// Number of unread bytes that one HTTP/2 stream may hold.
-pub(crate) const STREAM_WINDOW: u32 = 256 << 10;
+pub const STREAM_WINDOW: u32 = 256 << 10;
 
 /// The same for a connection. It is large, so that streams with stalled readers do not block the others.
-pub(crate) const CONNECTION_WINDOW: u32 = 1 << 30;
+pub const CONNECTION_WINDOW: u32 = 1 << 30;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -102,12 +102,12 @@ impl PeerClient {
 }
 
 /// Announces that the response may have trailers, which a gRPC server demands.
-pub(crate) fn accept_trailers(request: &mut Request) {
+pub fn accept_trailers(request: &mut Request) {
     request.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
 }
 
 /// Returns the settings that all HTTP clients of a node share.
-pub(crate) fn builder(is_http2: bool) -> Builder {
+pub fn builder(is_http2: bool) -> Builder {
     let mut builder = Client::builder(TokioExecutor::new());
     builder
         .pool_timer(TokioTimer::new())

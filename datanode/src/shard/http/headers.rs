@@ -8,14 +8,14 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Version};
 use axum::response::Response;
 
 /// The id of the node that forwarded a request.
-pub(crate) const FORWARDED_BY: HeaderName = HeaderName::from_static("metasrv-forwarded");
+pub const FORWARDED_BY: HeaderName = HeaderName::from_static("metasrv-forwarded");
 
 /// Headers that describe one connection, even if `Connection` does not name them.
 const HOP_BY_HOP: [&str; 7] =
     ["connection", "expect", "keep-alive", "proxy-connection", "te", "transfer-encoding", "upgrade"];
 
 /// The header values with which a node marks the messages that it passes on.
-pub(crate) struct Gateway {
+pub struct Gateway {
     /// The value of [`FORWARDED_BY`].
     pub id: HeaderValue,
     /// The entry in `Via` for a message that was received as HTTP/1.0, HTTP/1.1 and HTTP/2.
@@ -23,6 +23,7 @@ pub(crate) struct Gateway {
 }
 
 impl Gateway {
+    /// Returns the values of a node.
     pub fn new(node_id: u64) -> Gateway {
         // The text is always a valid value.
         let via = |version| format!("{version} metasrv-{node_id}").try_into().unwrap_or(node_id.into());
@@ -31,7 +32,7 @@ impl Gateway {
 }
 
 /// Returns the members of a comma-separated list, which may span several lines.
-pub(crate) fn members(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+pub fn members(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
     let lines = headers.get_all(name).into_iter().filter_map(|line| line.to_str().ok());
     lines.flat_map(|line| line.split(',')).map(str::trim)
 }
@@ -40,12 +41,13 @@ pub(crate) fn members(headers: &HeaderMap, name: HeaderName) -> impl Iterator<It
 ///
 /// [`FORWARDED_BY`] counts only together with the node's entry in `Via`, because a caller may have copied it from
 /// another request. Nodes of earlier versions send no `Via`, so their requests may take a second hop.
-pub(crate) fn is_forwarded(headers: &HeaderMap) -> bool {
+pub fn is_forwarded(headers: &HeaderMap) -> bool {
     let Some(node_id) = headers.get(FORWARDED_BY).and_then(|id| id.to_str().ok()) else { return false };
     members(headers, VIA).any(|hop| hop.split_once(" metasrv-").is_some_and(|(_, id)| id == node_id))
 }
 
-pub(crate) fn wants_upgrade(headers: &HeaderMap) -> bool {
+/// Returns whether a request asks for another protocol.
+pub fn wants_upgrade(headers: &HeaderMap) -> bool {
     headers.contains_key(UPGRADE) && members(headers, CONNECTION).any(|it| it.eq_ignore_ascii_case("upgrade"))
 }
 
@@ -59,7 +61,7 @@ pub(super) fn count_hop(request: &mut Request) -> bool {
 }
 
 /// Turns a received request into the one for the next hop.
-pub(crate) fn prepare_request(request: &mut Request, gateway: &Gateway, is_upgrade: bool) {
+pub fn prepare_request(request: &mut Request, gateway: &Gateway, is_upgrade: bool) {
     let mut extensions = std::mem::take(request.extensions_mut());
     // A nested router has removed its prefix from the URI.
     if let Some(OriginalUri(uri)) = extensions.remove() {
@@ -88,13 +90,13 @@ pub(crate) fn prepare_request(request: &mut Request, gateway: &Gateway, is_upgra
 }
 
 /// Turns the owner's response into the one for the client.
-pub(crate) fn prepare_response(response: &mut Response, gateway: &Gateway, is_upgrade: bool) {
+pub fn prepare_response(response: &mut Response, gateway: &Gateway, is_upgrade: bool) {
     let version = std::mem::replace(response.version_mut(), Version::HTTP_11);
     pass_on(response.headers_mut(), version, gateway, is_upgrade);
 }
 
 /// Removes the headers of the previous connection, except those that ask for an upgrade if `is_upgrade`.
-pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap, is_upgrade: bool) {
+pub fn remove_hop_by_hop(headers: &mut HeaderMap, is_upgrade: bool) {
     // Many messages have none of these, and one scan costs less than a lookup for each.
     if headers.keys().any(|name| HOP_BY_HOP.contains(&name.as_str())) {
         let protocols: Vec<HeaderValue> = headers.get_all(UPGRADE).iter().cloned().collect();

@@ -50,8 +50,8 @@ impl Listener {
         Ok(Listener { tcp, tls: Some(ServerTls::new(files, clients, PROTOCOL).map_err(Error::failed)?) })
     }
 
-    /// Like [`Listener::with_tls`], for a sidecar that also offers HTTP/2.
-    #[cfg(feature = "sidecar")]
+    /// Like [`Listener::with_tls`], but also offers HTTP/2.
+    #[cfg(feature = "internal")]
     #[doc(hidden)]
     pub fn with_tls_and_http2(tcp: TcpListener, files: TlsFiles, clients: Clients) -> Result<Listener> {
         let tls = ServerTls::with_protocols(files, clients, vec![super::client::HTTP2_PROTOCOL, PROTOCOL]);
@@ -87,7 +87,7 @@ pub async fn serve(listener: Listener, app: axum::Router) -> io::Result<()> {
 }
 
 /// Returns a callback that logs refused connections, at a falling rate.
-pub(crate) fn log_refusals() -> UnservedCallback {
+pub fn log_refusals() -> UnservedCallback {
     let refusals = AtomicU64::new(0);
     Arc::new(move |why: Unserved, peer: &str, error: &str| {
         // The leader's probes end in the handshake, and spare connections stay silent.
@@ -101,7 +101,7 @@ pub(crate) fn log_refusals() -> UnservedCallback {
 }
 
 /// Returns the response to a viewer, who may only scrape the metrics.
-pub(crate) fn refuse_viewer(peer: &Peer, request: &Request) -> Option<Response> {
+pub fn refuse_viewer(peer: &Peer, request: &Request) -> Option<Response> {
     let is_scrape = request.method() == Method::GET && request.uri().path() == "/metrics";
     let refusal = peer.require_data_access().err().filter(|_| !is_scrape)?;
     Some((StatusCode::FORBIDDEN, format!("{}\n", refusal.message())).into_response())

@@ -23,33 +23,29 @@ use crate::shard::forward::Forwarder;
 /// Maximum size of an error message that is read from another node.
 const MAX_MESSAGE_BYTES: usize = 64 << 10;
 
-/// The hop from one node to another, for the shard layer and the sidecar.
-pub(crate) struct Relay {
+/// The hop from one node to another.
+pub struct Relay {
+    /// Finds the owners of keys.
     pub forwarder: Arc<Forwarder>,
     client: PeerClient,
     /// The client for all requests but upgrades, if the nodes talk HTTP/2.
     http2: Option<PeerClient>,
     /// The declared length above which a response ends when its key's owner changes.
     pub ends_above: u64,
-    pub node_id: u64,
+    /// The header values of this node.
     pub gateway: Gateway,
 }
 
 impl Relay {
+    /// Creates a relay that speaks HTTP/1.
     pub fn new(forwarder: Arc<Forwarder>) -> Relay {
         let client = PeerClient::new(forwarder.client.config().tls.as_ref(), false);
-        let node_id = forwarder.client.member_id();
-        Relay {
-            forwarder,
-            client,
-            http2: None,
-            ends_above: u64::MAX,
-            node_id,
-            gateway: Gateway::new(node_id),
-        }
+        let gateway = Gateway::new(forwarder.client.member_id());
+        Relay { forwarder, client, http2: None, ends_above: u64::MAX, gateway }
     }
 
-    #[cfg(feature = "sidecar")]
+    /// Sends all requests but upgrades over HTTP/2.
+    #[cfg(feature = "internal")]
     pub fn use_http2(&mut self) {
         self.http2 = Some(PeerClient::new(self.forwarder.client.config().tls.as_ref(), true));
     }
@@ -89,6 +85,7 @@ impl Relay {
         Ok(response)
     }
 
+    /// Resolves once the node `owner` no longer owns the key.
     pub fn owner_changed(&self, key: &[u8], owner: u64) -> BoxFuture<'static, ()> {
         let (forwarder, key) = (Arc::clone(&self.forwarder), key.to_vec());
         async move { forwarder.owner_changed(&key, owner).await }.boxed()
@@ -106,7 +103,8 @@ pub(super) async fn check_outcome(response: Response) -> Result<Response, Status
     Err(status_with_outcome(Some(outcome), String::from_utf8_lossy(&message).trim_end().to_owned()))
 }
 
-pub(crate) fn from_status(status: &Status) -> Response {
+/// Returns status 503 if the request had no effect, and 504 otherwise.
+pub fn from_status(status: &Status) -> Response {
     marked_response(if has_outcome(status, RETRY) { RETRY } else { UNKNOWN }, status.message())
 }
 

@@ -26,20 +26,22 @@ use crate::mutex::lock;
 const PIPE_BYTES: usize = 64 << 10;
 
 /// The error with which a stream ends.
-pub(crate) const ENDED: &str = "the stream has ended, because its key may have another owner";
+pub const ENDED: &str = "the stream has ended, because its key may have another owner";
 
 /// The receiver of a chunk.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Direction {
+pub enum Direction {
+    /// From the client to the server.
     ToServer,
+    /// From the server to the client.
     ToClient,
 }
 
 /// Returns whether a chunk may pass now.
-pub(crate) type Gate = Arc<dyn Fn(Direction) -> bool + Send + Sync>;
+pub type Gate = Arc<dyn Fn(Direction) -> bool + Send + Sync>;
 
 /// The conditions under which a stream ends early.
-pub(crate) struct Ending {
+pub struct Ending {
     /// Resolves when the stream must end. It is dropped once the server's side is closed.
     pub ended: BoxFuture<'static, ()>,
     /// After a pause of the process, a socket can wake before `ended`. A closed gate ends the stream too.
@@ -47,6 +49,7 @@ pub(crate) struct Ending {
 }
 
 impl Ending {
+    /// Returns an ending without a gate.
     pub fn at(ended: impl Future<Output = ()> + Send + 'static) -> Ending {
         Ending { ended: ended.boxed(), gate: None }
     }
@@ -61,16 +64,18 @@ fn has_type(headers: &HeaderMap, prefix: &str) -> bool {
     start.is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
 }
 
-pub(crate) fn is_events(headers: &HeaderMap) -> bool {
+/// Returns whether a message carries server-sent events.
+pub fn is_events(headers: &HeaderMap) -> bool {
     has_type(headers, "text/event-stream")
 }
 
-pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
+/// Returns whether a message belongs to a gRPC call.
+pub fn is_grpc(headers: &HeaderMap) -> bool {
     has_type(headers, "application/grpc") && !has_type(headers, "application/grpc-web")
 }
 
 /// Returns the fields that end a gRPC call with this status.
-pub(crate) fn grpc_status(code: Code, message: &str) -> HeaderMap {
+pub fn grpc_status(code: Code, message: &str) -> HeaderMap {
     let mut fields = HeaderMap::new();
     if tonic::Status::new(code, message).add_header(&mut fields).is_err() {
         fields.insert("grpc-status", HeaderValue::from(code as i32));
@@ -79,13 +84,13 @@ pub(crate) fn grpc_status(code: Code, message: &str) -> HeaderMap {
 }
 
 /// Returns the length of a response's body, if it is known in advance.
-pub(crate) fn declared_length(response: &Response) -> Option<u64> {
+pub fn declared_length(response: &Response) -> Option<u64> {
     let declared = || response.headers().get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
     response.body().size_hint().exact().or_else(declared)
 }
 
 /// Makes a response end early. That drops its body, also if the client has stopped reading.
-pub(crate) fn end_with(response: Response, Ending { mut ended, gate }: Ending) -> Response {
+pub fn end_with(response: Response, Ending { mut ended, gate }: Ending) -> Response {
     // Server-sent events may end anywhere. No other body must seem complete.
     let last = match response.headers() {
         headers if is_events(headers) => None,
@@ -145,11 +150,11 @@ impl HttpBody for EndingBody {
 
 /// A request extension whose value lives as long as the request's upgraded connection.
 #[derive(Clone)]
-#[allow(dead_code)] // Only the sidecar creates one, and nothing reads it.
-pub(crate) struct Kept(pub Arc<dyn Any + Send + Sync>);
+#[allow(dead_code)] // The value is only dropped.
+pub struct Kept(pub Arc<dyn Any + Send + Sync>);
 
 /// The connection of a client that asks for another protocol, such as WebSocket.
-pub(crate) struct Upgrade {
+pub struct Upgrade {
     client: OnUpgrade,
     _kept: Option<Kept>,
 }
@@ -163,7 +168,7 @@ impl Upgrade {
 }
 
 /// Copies between the client's upgraded connection and `server`, until both have closed or the stream is ended.
-pub(crate) async fn relay(upgrade: Upgrade, server: impl AsyncRead + AsyncWrite + Unpin, ending: Ending) {
+pub async fn relay(upgrade: Upgrade, server: impl AsyncRead + AsyncWrite + Unpin, ending: Ending) {
     let Ending { mut ended, gate } = ending;
     let copy = async move {
         let (Upgrade { client, _kept }, mut server) = (upgrade, Gated { server, gate });

@@ -46,7 +46,8 @@ thread_local! {
 #[repr(align(128))]
 struct Stripe(Mutex<[Option<LocalHistogram>; OPERATIONS.len()]>);
 
-pub(crate) struct Metrics {
+/// The durations and errors of a node's operations.
+pub struct Metrics {
     durations: HistogramVec,
     stripes: Box<[Stripe]>,
     errors: IntCounterVec,
@@ -76,6 +77,7 @@ impl Metrics {
         Metrics { durations, stripes, errors, reloads }
     }
 
+    /// Records an operation that has just ended.
     pub fn observe(&self, operation: Operation, began: Instant, error: Option<&Error>) {
         let seconds = began.elapsed().as_secs_f64();
         if let Some(buffer) = &lock(&self.stripes[STRIPE.with(|index| *index)].0)[operation as usize] {

@@ -4,14 +4,12 @@ use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse as _, Response};
+use datanode::internal::stream::grpc_status;
+use datanode::internal::{RETRY, from_status, has_outcome};
+use datanode::shard::Error;
 use tonic::{Code, Status};
 
-use crate::shard::Error;
-use crate::shard::error::{RETRY, has_outcome};
-use crate::shard::http::relay::from_status;
-use crate::shard::http::stream::grpc_status;
-
-pub(super) enum Refusal {
+pub(crate) enum Refusal {
     /// The request is wrong, and has not reached an application.
     Invalid(StatusCode, String),
     /// The request had no effect, or its outcome is unknown.

@@ -10,6 +10,12 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
+use datanode::internal::{
+    FINAL_CERTIFY_TIMEOUT, Forwarder, Relay, StopSignals, exit_certificate, index_ranges, shutdown_with,
+};
+use datanode::shard::KeyspaceKind;
+use datanode::shard::http::{Listener, serve};
+use datanode::{HeartbeatTask, HeartbeatTaskOptions, Incarnation, TaskEnd, new_incarnation};
 use futures_util::FutureExt as _;
 use futures_util::future::OptionFuture;
 use rustix::process::Signal;
@@ -17,20 +23,14 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::app::App;
-use super::child::Child;
-use super::hooks::Hook;
-use super::owner::End;
-use super::port::{self, Descriptors};
-use super::proxy::{Port, Proxy};
-use super::regions::{Host, RunningCall, Server};
-use super::{Config, Rule, keyspace};
-use crate::shard::KeyspaceKind;
-use crate::shard::forward::Forwarder;
-use crate::shard::http::relay::Relay;
-use crate::shard::http::{Listener, serve};
-use crate::supervisor::{FINAL_CERTIFY_TIMEOUT, StopSignals, exit_certificate};
-use crate::{HeartbeatTask, HeartbeatTaskOptions, Incarnation, TaskEnd, new_incarnation};
+use crate::app::App;
+use crate::child::Child;
+use crate::hooks::Hook;
+use crate::owner::End;
+use crate::port::{self, Descriptors};
+use crate::proxy::{Port, Proxy};
+use crate::regions::{Host, RunningCall, Server};
+use crate::{Config, Rule, keyspace};
 
 /// Exit code after a failure that has no code of the application.
 const EXIT_FAILURE: u8 = 1;
@@ -80,7 +80,7 @@ pub struct Ports {
 
 /// Runs a sidecar until its application exits, or until SIGTERM, SIGINT or SIGHUP.
 ///
-/// `command` must call [`end_with_parent`](crate::end_with_parent) before it runs the application. Use a single-threaded
+/// `command` must call [`end_with_parent`](datanode::end_with_parent) before it runs the application. Use a single-threaded
 /// runtime, in a process without other children.
 pub async fn run(config: Config, command: Command, ports: Ports) -> Exit {
     let mut signals = match StopSignals::install() {
@@ -148,21 +148,15 @@ impl Sidecar {
         }
 
         let (config, incarnation) = (&host.config, new_incarnation());
-        let mut options = HeartbeatTaskOptions::new(
-            config.client.clone(),
-            &config.addr,
-            Arc::new(Server(Arc::clone(&host))),
-        );
+        // Without the port for `/ready`, no rollout waits for the result of a trial.
+        let server = Server { host: Arc::clone(&host), needs_trial: config.has_work && status.is_some() };
+        let mut options = HeartbeatTaskOptions::new(config.client.clone(), &config.addr, Arc::new(server));
         (options.info, options.incarnation) = (config.info.clone(), Some(incarnation));
         options.info.port_has_tls = advertised.has_tls();
         options.handlers.push(Arc::clone(&host) as _);
         let heartbeats = HeartbeatTask::try_new(options.with_keyspaces([&config.keyspace]))
             .map_err(|it| it.to_string())?;
-        heartbeats.keeper().index_ranges();
-        // Without the port for `/ready`, no rollout waits for the result of a trial.
-        if config.has(Rule::SlowStopIsReported) {
-            heartbeats.keeper().act_as_sidecar(config.has_work && status.is_some());
-        }
+        index_ranges(heartbeats.keeper());
         host.keeper.get_or_init(|| Arc::downgrade(heartbeats.keeper()));
 
         let find_kind = Box::new(|| std::future::ready(Some(KeyspaceKind::Hash)).boxed());
@@ -291,7 +285,7 @@ impl Sidecar {
                 let hurry = self.must_hurry(began + limit.saturating_sub(reserve));
                 let close =
                     OptionFuture::from(config.has(Rule::CloseIsBeforeReport).then(|| self.host.close_all()));
-                if let Err(error) = self.heartbeats.shutdown_with(limit, hurry, close.map(drop)).await {
+                if let Err(error) = shutdown_with(&self.heartbeats, limit, hurry, close.map(drop)).await {
                     tracing::warn!(%error, "the remaining regions fail over, as soon as another sidecar runs");
                 }
                 let finish = async {

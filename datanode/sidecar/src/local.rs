@@ -10,26 +10,23 @@ use std::time::Duration;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::response::Response;
+use datanode::internal::stream::{self, Direction, Ending, Gate, Upgrade};
+use datanode::internal::{ADMIT_WAIT, Operation, admit, find_region, headers, is_stopped, record_outcome};
+use datanode::shard::{Error, Result};
+use datanode::{RegionAliveKeeper, RegionLeaseHandle, RequestKind, WriteGuard};
 use futures_util::FutureExt as _;
 use hyper::body::Frame;
 use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::Rule;
-use super::app::CallError;
-use super::hooks::hex;
-use super::liveness::Busy;
-use super::proxy::{Admitted, Proxy, remove_reserved};
-use super::region::{Call, Region};
-use super::regions::Overrun;
-use super::upload::{MAX_BUFFERED_BYTES, Upload, append};
-use crate::shard::error::record_outcome;
-use crate::shard::http::headers;
-use crate::shard::http::stream::{self, Direction, Ending, Gate, Upgrade};
-use crate::shard::metrics::Operation;
-use crate::shard::node::ADMIT_WAIT;
-use crate::shard::{Error, Result};
-use crate::{RegionAliveKeeper, RegionLeaseHandle, RequestKind, WriteGuard};
+use crate::Rule;
+use crate::app::CallError;
+use crate::hooks::hex;
+use crate::liveness::Busy;
+use crate::proxy::{Admitted, Proxy, remove_reserved};
+use crate::region::{Call, Region};
+use crate::regions::Overrun;
+use crate::upload::{MAX_BUFFERED_BYTES, Upload, append};
 
 const REGION: HeaderName = HeaderName::from_static("metasrv-region");
 const EPOCH: HeaderName = HeaderName::from_static("metasrv-epoch");
@@ -68,7 +65,7 @@ impl Proxy {
         let (id, began) = (region.id, Instant::now());
         let tracked = keeper.track_request(id, kind);
         let response = self.call(request, Some((key, owned))).await;
-        let is_stopped = || keeper.region(id).is_none_or(|lease| lease.is_stopped());
+        let has_stopped = || keeper.region(id).is_none_or(|lease| is_stopped(&lease));
         let error = match response.as_ref().map(Response::status) {
             Ok(status) if status.is_client_error() || status == StatusCode::NOT_IMPLEMENTED => {
                 Some(Error::rejected(""))
@@ -79,7 +76,7 @@ impl Proxy {
             Ok(_) => None,
             // An upload that its client abandons, or that a move cuts off, is no fault of the region.
             Err(_) if request.upload.is_abandoned(self.host.config.call_timeout) => Some(Error::rejected("")),
-            Err(_) if !request.upload.has_ended() && is_stopped() => Some(Error::rejected("")),
+            Err(_) if !request.upload.has_ended() && has_stopped() => Some(Error::rejected("")),
             Err(error) => Some(error.clone()),
         };
         self.host.metrics.observe(Operation::Request, began, error.as_ref());
@@ -94,7 +91,7 @@ impl Proxy {
         key: &[u8],
         depth: usize,
     ) -> Result<Owned> {
-        let id = keeper.open_regions().find(key).ok_or_else(not_owner)?;
+        let id = find_region(keeper, key).ok_or_else(not_owner)?;
         if !*self.host.has_responded.borrow() {
             let mut has_responded = self.host.has_responded.subscribe();
             let _ = timeout(ADMIT_WAIT, has_responded.wait_for(|it| *it)).await;
@@ -103,16 +100,13 @@ impl Proxy {
         let lease = keeper.region(id).ok_or_else(not_owner)?;
         if depth > 0
             && self.host.config.has(Rule::NestedRequestsPass)
-            && lease.is_stopped()
+            && is_stopped(&lease)
             && let Some(region) = self.host.region(id).filter(|region| region.range.has_key(key))
             && let Some((call, guard)) = region.enter_nested(depth)
         {
             return Ok(Owned { call, guard, lease });
         }
-        let guard = keeper
-            .admit_as(kind, id, key, ADMIT_WAIT)
-            .await
-            .map_err(|error| Error::Retry(error.to_string()))?;
+        let guard = admit(keeper, kind, id, key).await.map_err(|error| Error::Retry(error.to_string()))?;
         let region = self.host.region(id).filter(|region| region.epoch == guard.epoch());
         let call = region.and_then(|region| region.enter(Some(&guard), depth)).ok_or_else(not_owner)?;
         Ok(Owned { call, guard, lease })

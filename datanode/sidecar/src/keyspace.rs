@@ -6,14 +6,14 @@
 
 use std::time::Duration;
 
+use datanode::{ClientError, RegionAliveKeeper};
 use metasrv_core::guard::Safeguard;
 use metasrv_core::keyspace::MAX_SIDECAR_REGIONS;
 use metasrv_core::recovery::RESTORE_TERM_MARGIN;
 use metasrv_proto::admin::{CreateKeyspaceRequest, ListKeyspacesResponse};
 use tokio::time::{Instant, sleep};
 
-use super::Config;
-use crate::{ClientError, RegionAliveKeeper};
+use crate::Config;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -55,7 +55,7 @@ impl State {
 }
 
 /// Runs until it is dropped. Call this after metasrv has accepted the sidecar, so that new regions go to its storage.
-pub(super) async fn maintain(config: &Config, keeper: &RegionAliveKeeper) {
+pub(crate) async fn maintain(config: &Config, keeper: &RegionAliveKeeper) {
     let (name, keyspaces) = (config.keyspace.as_str(), config.client.keyspaces());
     let era = || (config.client.installation(), config.client.highest_term());
     let mut request = config.initial_regions.map(|regions| CreateKeyspaceRequest {

@@ -12,6 +12,7 @@ use axum::http::header::{CONTENT_TYPE, HOST};
 use axum::http::uri::{Authority, PathAndQuery, Scheme};
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::Response;
+use datanode::internal::{accept_trailers, builder, lock};
 use futures_util::StreamExt as _;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::{HttpConnector, capture_connection};
@@ -19,9 +20,7 @@ use metasrv_client::root_cause;
 use tokio::time::Instant;
 use tonic::codegen::Service;
 
-use super::liveness::Liveness;
-use crate::mutex::lock;
-use crate::shard::http::client::{accept_trailers, builder};
+use crate::liveness::Liveness;
 
 /// Time for which an idle connection is reused. An application that closes one looks like a lost response, and common
 /// servers do so after two seconds or more.
@@ -33,11 +32,11 @@ const DISTRUST: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum size of a hook's response body.
-pub(super) const MAX_HOOK_BYTES: usize = 64 << 10;
+pub(crate) const MAX_HOOK_BYTES: usize = 64 << 10;
 
 /// The reason why a call has no complete response.
 #[derive(Debug)]
-pub(super) enum CallError {
+pub(crate) enum CallError {
     /// The application has not received the request.
     NotSent(String),
     /// The application may still be handling the request.
@@ -75,7 +74,7 @@ impl Service<Uri> for Connector {
     }
 }
 
-pub(super) struct App {
+pub(crate) struct App {
     pub addr: SocketAddr,
     pub is_http2: bool,
     pub liveness: Arc<Liveness>,

@@ -3,7 +3,7 @@
 //!
 //! Two rules make the sidecar safe:
 //!
-//! 1. The application acts only inside a call, and each call holds a [`WriteGuard`](crate::WriteGuard). A stream
+//! 1. The application acts only inside a call, and each call holds a [`WriteGuard`](datanode::WriteGuard). A stream
 //!    holds none, but ends with its epoch.
 //! 2. The two processes end together. If the end of a hook's call is unknown, its guard is never released: the sidecar
 //!    kills the application, reports the exit, and exits.
@@ -28,11 +28,11 @@ mod work;
 
 use std::time::Duration;
 
+use datanode::{MetaClient, NodeInfo};
+
 pub use key::KeySource;
 pub use life::{Exit, Ports, run};
 pub use path::RoutePattern;
-
-use crate::{MetaClient, NodeInfo};
 
 /// The settings of a sidecar.
 #[non_exhaustive]

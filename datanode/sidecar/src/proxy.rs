@@ -13,23 +13,21 @@ use axum::http::header::{ACCEPT, CONNECTION, HOST, UPGRADE};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use axum::response::Response;
+use datanode::Route;
+use datanode::internal::stream::{self, Gate, Kept};
+use datanode::internal::{RETRY, Relay, has_outcome, headers, overloaded};
+use datanode::shard::Error;
 use hyper::body::Frame;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
-use super::Rule;
-use super::key::{self, is_reserved};
-use super::path::{Target, classify};
-use super::refusal::Refusal;
-use super::region::MAX_DEPTH;
-use super::regions::Host;
-use super::upload::{MAX_BUFFERED_BYTES, Upload};
-use crate::Route;
-use crate::shard::Error;
-use crate::shard::error::{RETRY, has_outcome};
-use crate::shard::http::headers;
-use crate::shard::http::relay::Relay;
-use crate::shard::http::stream::{self, Gate, Kept};
+use crate::Rule;
+use crate::key::{self, is_reserved};
+use crate::path::{Target, classify};
+use crate::refusal::Refusal;
+use crate::region::MAX_DEPTH;
+use crate::regions::Host;
+use crate::upload::{MAX_BUFFERED_BYTES, Upload};
 
 /// Maximum number of running and waiting requests.
 const MAX_REQUESTS: usize = 1_024;
@@ -45,7 +43,7 @@ const KEYSPACE: HeaderName = HeaderName::from_static("metasrv-keyspace");
 
 /// The port on which a request has arrived.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Port {
+pub(crate) enum Port {
     /// `--addr`, for other sidecars and for clients.
     Advertised,
     /// `--public-addr`, for clients only.
@@ -55,7 +53,7 @@ pub(super) enum Port {
 }
 
 /// A request that has passed all checks. It counts against [`MAX_REQUESTS`] until it is dropped.
-pub(super) struct Admitted {
+pub(crate) struct Admitted {
     /// The key of a routed request.
     pub key: Option<String>,
     pub parts: Parts,
@@ -78,7 +76,7 @@ fn too_large() -> Error {
     Error::Retry("a sidecar has refused the request, which is too large to send it again".to_owned())
 }
 
-pub(super) struct Proxy {
+pub(crate) struct Proxy {
     pub host: Arc<Host>,
     pub relay: Relay,
     slots: Arc<Semaphore>,
@@ -89,7 +87,7 @@ pub(super) struct Proxy {
 }
 
 /// Removes the headers that only a sidecar may set.
-pub(super) fn remove_reserved(headers: &mut HeaderMap) {
+pub(crate) fn remove_reserved(headers: &mut HeaderMap) {
     for name in headers.keys().filter(|name| is_reserved(name)).cloned().collect::<Vec<_>>() {
         headers.remove(name);
     }
@@ -173,7 +171,7 @@ impl Proxy {
 
     fn stream_slot(&self) -> Result<Arc<OwnedSemaphorePermit>, Error> {
         let slot = Arc::clone(&self.stream_slots).try_acquire_owned();
-        slot.map(Arc::new).map_err(|_| Error::overloaded(&format!("{} streams are open", self.max_streams)))
+        slot.map(Arc::new).map_err(|_| overloaded(&format!("{} streams are open", self.max_streams)))
     }
 
     async fn serve(
@@ -207,8 +205,7 @@ impl Proxy {
             ));
         }
         let slot = Arc::clone(&self.slots).try_acquire_owned();
-        let slot =
-            slot.map_err(|_| Error::overloaded(&format!("{MAX_REQUESTS} requests are in progress")))?;
+        let slot = slot.map_err(|_| overloaded(&format!("{MAX_REQUESTS} requests are in progress")))?;
         let wants_events =
             || headers::members(&parts.headers, ACCEPT).any(|it| it.starts_with("text/event-stream"));
         let stream_slot = (is_upgrade || wants_events()).then(|| self.stream_slot()).transpose()?;
@@ -250,7 +247,7 @@ impl Proxy {
                 return Ok(Err(too_large().into()));
             }
             may_have_effect.store(true, Ordering::Relaxed);
-            let response = match route.node_id == self.relay.node_id {
+            let response = match route.node_id == self.host.config.client.member_id() {
                 true => self.run_in_task(request).await,
                 false => {
                     let mut outgoing = request.request(|| None)?;

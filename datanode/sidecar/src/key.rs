@@ -6,7 +6,7 @@ use axum::http::header::{AUTHORIZATION, COOKIE, HOST, PROXY_AUTHORIZATION};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use ring::digest::{SHA256, digest};
 
-use super::hooks::hex;
+use crate::hooks::hex;
 
 /// Headers that a sidecar changes or removes, so that the key's owner would find another key.
 const UNSTABLE: [&str; 13] = [
@@ -85,12 +85,12 @@ impl KeySource {
 }
 
 /// Returns whether only a sidecar may set a header. Some servers treat an underscore as a hyphen.
-pub(super) fn is_reserved(name: &HeaderName) -> bool {
+pub(crate) fn is_reserved(name: &HeaderName) -> bool {
     name.as_str().strip_prefix("metasrv").is_some_and(|rest| rest.starts_with(['-', '_']))
 }
 
 /// Returns the key in the first source that has one. Fails if that source has two different values.
-pub(super) fn find(sources: &[KeySource], uri: &Uri, headers: &HeaderMap) -> Result<Option<String>, String> {
+pub(crate) fn find(sources: &[KeySource], uri: &Uri, headers: &HeaderMap) -> Result<Option<String>, String> {
     sources.iter().find_map(|source| source.find(uri, headers).transpose()).transpose()
 }
 

@@ -8,23 +8,23 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::StatusCode;
+use datanode::internal::lock;
+use datanode::internal::stream::{Direction, ENDED, Gate};
 use hyper::body::Frame;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::refusal::Refusal;
-use crate::mutex::lock;
-use crate::shard::http::stream::{Direction, ENDED, Gate};
+use crate::refusal::Refusal;
 
 /// Maximum number of bytes of one body that a sidecar keeps in memory.
-pub(super) const MAX_BUFFERED_BYTES: usize = 2 << 20;
+pub(crate) const MAX_BUFFERED_BYTES: usize = 2 << 20;
 
-pub(super) enum Upload {
+pub(crate) enum Upload {
     Whole(Bytes),
     /// The client may still be sending.
     Streamed(Arc<Mutex<Progress>>),
 }
 
-pub(super) struct Progress {
+pub(crate) struct Progress {
     /// The bytes that were read so far. `None` once they are no longer kept.
     kept: Option<Vec<u8>>,
     /// `None` once the body has ended.
@@ -39,7 +39,7 @@ pub(super) struct Progress {
 }
 
 /// Appends a chunk, without a copy if it is the first.
-pub(super) fn append(buffer: &mut Vec<u8>, chunk: Bytes) {
+pub(crate) fn append(buffer: &mut Vec<u8>, chunk: Bytes) {
     if buffer.is_empty() { *buffer = chunk.into() } else { buffer.extend_from_slice(&chunk) }
 }
 

@@ -9,26 +9,25 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use datanode::internal::{Metrics, Operation, lock};
+use datanode::shard::Error;
+use datanode::{
+    Abilities, Clock as _, Epoch, HandleControl, HandlerError, HeartbeatResponseHandler, KeyRange,
+    OpenOptions, OpenRequest, Position, RegionAliveKeeper, RegionError, RegionId, RegionRole, RegionServer,
+    RegionStat, ResponseContext, Storage, SystemClock, WriteGuard,
+};
 use futures_util::future::{OptionFuture, join_all};
 use rustix::process::Signal;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::app::{App, CallError};
-use super::child::Child;
-use super::hooks::{Hook, NO_HOOKS, Reply};
-use super::liveness::Busy;
-use super::owner::{self, End};
-use super::region::Region;
-use super::{Config, Rule, work};
-use crate::mutex::lock;
-use crate::shard::Error;
-use crate::shard::metrics::{Metrics, Operation};
-use crate::{
-    Clock as _, Epoch, HandleControl, HandlerError, HeartbeatResponseHandler, KeyRange, OpenOptions,
-    OpenRequest, Position, RegionAliveKeeper, RegionError, RegionId, RegionRole, RegionServer, RegionStat,
-    ResponseContext, Storage, SystemClock, WriteGuard,
-};
+use crate::app::{App, CallError};
+use crate::child::Child;
+use crate::hooks::{Hook, NO_HOOKS, Reply};
+use crate::liveness::Busy;
+use crate::owner::{self, End};
+use crate::region::Region;
+use crate::{Config, Rule, work};
 
 /// Maximum number of concurrent work calls.
 const MAX_WORK_CALLS: usize = 64;
@@ -53,7 +52,7 @@ const EXIT_GRACE: Duration = Duration::from_millis(200);
 
 /// A hook's call that has not returned.
 #[derive(Clone, Copy)]
-pub(super) struct RunningCall {
+pub(crate) struct RunningCall {
     pub region: RegionId,
     pub hook: Hook,
     pub began: Instant,
@@ -64,13 +63,13 @@ pub(super) struct RunningCall {
 }
 
 /// The limit that a call has exceeded.
-pub(super) enum Overrun {
+pub(crate) enum Overrun {
     Lease,
     CallTimeout,
 }
 
 /// The state that all tasks of a sidecar share.
-pub(super) struct Host {
+pub(crate) struct Host {
     pub config: Config,
     pub app: App,
     pub child: Child,
@@ -393,7 +392,11 @@ impl HeartbeatResponseHandler for Host {
 }
 
 /// Presents the application to the SDK.
-pub(super) struct Server(pub Arc<Host>);
+pub(crate) struct Server {
+    pub host: Arc<Host>,
+    /// Whether the sidecar is ready only after a call has succeeded.
+    pub needs_trial: bool,
+}
 
 #[async_trait]
 impl RegionServer for Server {
@@ -404,25 +407,25 @@ impl RegionServer for Server {
     async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
         // An open without a range only fences a dropped or merged region, which has no rows of its own.
         let Some(range) = request.range.clone() else { return Ok(()) };
-        let opening = tokio::spawn(Arc::clone(&self.0).open(request.clone(), range));
+        let opening = tokio::spawn(Arc::clone(&self.host).open(request.clone(), range));
         opening.await.map_err(|error| RegionError::new(error.to_string()))?
     }
 
     async fn end_writes(&self, region: RegionId, epoch: Epoch) -> Result<Option<Position>, RegionError> {
-        self.0.close_below(region, epoch.next()).await;
+        self.host.close_below(region, epoch.next()).await;
         Ok(None)
     }
 
     async fn close(&self, region: RegionId) -> Result<(), RegionError> {
-        self.0.close_below(region, Epoch(u64::MAX)).await;
+        self.host.close_below(region, Epoch(u64::MAX)).await;
         Ok(())
     }
 
     async fn set_role(&self, region: RegionId, epoch: Epoch, role: RegionRole) {
         if let Some(region) =
-            self.0.region(region).filter(|it| it.epoch == epoch && role != RegionRole::Leader)
+            self.host.region(region).filter(|it| it.epoch == epoch && role != RegionRole::Leader)
         {
-            self.0.stop(&region);
+            self.host.stop(&region);
         }
     }
 
@@ -430,8 +433,13 @@ impl RegionServer for Server {
         Ok(())
     }
 
+    fn abilities(&self) -> Abilities<'_> {
+        let abilities = Abilities::default().without_stored_regions().with_call_reports(self.needs_trial);
+        if self.host.config.has(Rule::SlowStopIsReported) { abilities.with_slow_stop() } else { abilities }
+    }
+
     fn stats(&self) -> Vec<RegionStat> {
-        self.0.count_streams();
+        self.host.count_streams();
         let take = |units: &AtomicU64| i64::try_from(units.swap(0, Ordering::Relaxed)).unwrap_or(i64::MAX);
         let stat = |region: &Arc<Region>| RegionStat {
             region: region.id,
@@ -440,11 +448,11 @@ impl RegionServer for Server {
             approximate_bytes: 0,
             engine: "sidecar".to_owned(),
         };
-        lock(&self.0.regions).values().map(stat).collect()
+        lock(&self.host.regions).values().map(stat).collect()
     }
 
     fn storage(&self) -> Option<Storage> {
-        Some(Storage { id: self.0.config.keyspace.clone(), fences: self.0.config.allows_overlap })
+        Some(Storage { id: self.host.config.keyspace.clone(), fences: self.host.config.allows_overlap })
     }
 
     fn takes_ranges(&self) -> bool {
@@ -452,6 +460,6 @@ impl RegionServer for Server {
     }
 
     fn writes_until_refused(&self) -> bool {
-        self.0.config.allows_overlap
+        self.host.config.allows_overlap
     }
 }

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use axum::body::Bytes;
 use axum::http::StatusCode;
+use datanode::{Epoch, KeyRange, RegionError, RegionId};
 use serde_json::{Map, Value, json};
 
-use super::app::MAX_HOOK_BYTES;
-use crate::{Epoch, KeyRange, RegionError, RegionId};
+use crate::app::MAX_HOOK_BYTES;
 
 /// The pause after a work call that names none.
 const DEFAULT_AGAIN_MS: u64 = 1_000;
@@ -23,13 +23,13 @@ const MAX_LOAD: u64 = 1_000_000_000;
 const MAX_EPOCH: u64 = 1 << 53;
 
 /// The advice after a failure of `open` or `close`.
-pub(super) const NO_HOOKS: &str = "If the application has no hooks, pass --no-hooks";
+pub(crate) const NO_HOOKS: &str = "If the application has no hooks, pass --no-hooks";
 
 /// Number of characters of a response that an error quotes.
 const QUOTED_CHARS: usize = 120;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Hook {
+pub(crate) enum Hook {
     Open,
     Work,
     Close,
@@ -51,7 +51,7 @@ impl fmt::Display for Hook {
     }
 }
 
-pub(super) fn hex(bytes: &[u8]) -> String {
+pub(crate) fn hex(bytes: &[u8]) -> String {
     let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
     let mut text = String::with_capacity(2 * bytes.len());
     text.extend(digits.filter_map(|digit| char::from_digit(digit.into(), 16)));
@@ -59,7 +59,7 @@ pub(super) fn hex(bytes: &[u8]) -> String {
 }
 
 /// Returns the request body that all hooks of a region's epoch get.
-pub(super) fn request(region: RegionId, epoch: Epoch, range: &KeyRange) -> Bytes {
+pub(crate) fn request(region: RegionId, epoch: Epoch, range: &KeyRange) -> Bytes {
     let (start, end) = (hex(&range.start), hex(&range.end));
     json!({ "region": region.0, "epoch": epoch.0, "start": start, "end": end, "hashed": range.hashed })
         .to_string()
@@ -68,7 +68,7 @@ pub(super) fn request(region: RegionId, epoch: Epoch, range: &KeyRange) -> Bytes
 
 /// The result of a work call.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) enum Worked {
+pub(crate) enum Worked {
     Done {
         again: Duration,
         load: u64,
@@ -78,7 +78,7 @@ pub(super) enum Worked {
 }
 
 /// The response of a hook.
-pub(super) struct Reply {
+pub(crate) struct Reply {
     pub hook: Hook,
     pub status: StatusCode,
     /// `None` if the body exceeds [`MAX_HOOK_BYTES`].

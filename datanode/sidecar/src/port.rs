@@ -10,6 +10,9 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::{ConnectInfo, Request};
+use datanode::internal::{CONNECTION_WINDOW, STREAM_WINDOW, listener_parts, log_refusals, refuse_viewer};
+use datanode::shard::http::Listener;
+use datanode::tls::incoming::{ListenerOptions, Peer, Unserved, incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
@@ -20,11 +23,7 @@ use tokio::time::sleep;
 use tokio_stream::StreamExt as _;
 use tonic::transport::server::Connected as _;
 
-use super::proxy::{Port, Proxy};
-use crate::shard::http::Listener;
-use crate::shard::http::client::{CONNECTION_WINDOW, STREAM_WINDOW};
-use crate::shard::http::listener::{log_refusals, refuse_viewer};
-use crate::tls::incoming::{ListenerOptions, Peer, Unserved, incoming};
+use crate::proxy::{Port, Proxy};
 
 /// Maximum number of streams. Each needs one of the 28,000 local ports that Linux has for one destination.
 const MAX_STREAMS: u64 = 20_000;
@@ -44,7 +43,7 @@ const EXHAUSTED: &[u8] =
 
 /// The division of a process's file descriptors.
 #[derive(Clone, Copy)]
-pub(super) struct Descriptors {
+pub(crate) struct Descriptors {
     /// Maximum number of streams. Each takes two descriptors.
     pub streams: usize,
     /// Highest descriptor of a client's connection. The kernel assigns the lowest free one.
@@ -70,8 +69,8 @@ impl Descriptors {
 }
 
 /// Serves a port until the future is dropped. Its connections then close once they are idle.
-pub(super) async fn serve(listener: Listener, port: Port, proxy: Arc<Proxy>, descriptors: Descriptors) {
-    let (Listener { tcp, tls }, highest, told) = (listener, descriptors.highest, log_refusals());
+pub(crate) async fn serve(listener: Listener, port: Port, proxy: Arc<Proxy>, descriptors: Descriptors) {
+    let ((tcp, tls), highest, told) = (listener_parts(listener), descriptors.highest, log_refusals());
     let server = Server { port, proxy, is_open: watch::Sender::new(()) };
     if tls.is_some() {
         let (mut connections, accept) = incoming(tcp, ListenerOptions { tls, highest, told });

@@ -9,6 +9,7 @@ use std::process::{Command, ExitStatus};
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use datanode::internal::lock;
 use rustix::io::Errno;
 use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, WaitOptions, getpid, kill_process, kill_process_group,
@@ -18,8 +19,6 @@ use tokio::signal::unix::{Signal as Signals, SignalKind, signal};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
-use crate::mutex::lock;
-
 /// Time for which killed processes may take to exit. One that is blocked in the kernel can take for ever.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -27,7 +26,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 const KILL_POLL: Duration = Duration::from_millis(2);
 
 /// The application's processes. Use it on one thread only: a process id stays valid until that thread reaps it.
-pub(super) struct Child {
+pub(crate) struct Child {
     /// `None` once it was run.
     command: std::sync::Mutex<Option<Command>>,
     /// Id of the first process, and of its process group.

@@ -4,25 +4,25 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use datanode::RequestKind;
+use datanode::internal::Operation;
+use datanode::shard::Error;
 use metasrv_client::BackOff;
 use tokio::time::{Instant, timeout};
 
-use super::Rule;
-use super::hooks::{Hook, Worked};
-use super::region::Region;
-use super::regions::Host;
-use crate::RequestKind;
-use crate::shard::Error;
-use crate::shard::metrics::Operation;
+use crate::Rule;
+use crate::hooks::{Hook, Worked};
+use crate::region::Region;
+use crate::regions::Host;
 
 /// Delays between checks for a lease. The first lease arrives a few milliseconds after the open.
-pub(super) const LEASE_POLL: BackOff =
+pub(crate) const LEASE_POLL: BackOff =
     BackOff { first: Duration::from_millis(2), most: Duration::from_millis(100) };
 
 /// Delays after failed calls.
 const FAILURE_BACKOFF: BackOff = BackOff { first: Duration::from_millis(100), most: Duration::from_secs(2) };
 
-pub(super) async fn run(host: Arc<Host>, region: Arc<Region>) {
+pub(crate) async fn run(host: Arc<Host>, region: Arc<Region>) {
     let mut is_closed = region.is_closed.subscribe();
     let (mut polls, mut backoff, mut failures) = (LEASE_POLL.start(), FAILURE_BACKOFF.start(), 0_u64);
     loop {
@@ -78,6 +78,6 @@ async fn work(host: &Host, region: &Arc<Region>) -> Option<Result<Worked, String
         keeper.record_call(region.id, began, worked.as_ref().err().map(String::as_str));
     }
     host.metrics.observe(Operation::Work, began, error.as_ref());
-    crate::shard::error::record_outcome(request, error.as_ref());
+    datanode::internal::record_outcome(request, error.as_ref());
     Some(worked)
 }

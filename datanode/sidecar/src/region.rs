@@ -5,16 +5,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 
 use axum::body::Bytes;
+use datanode::internal::lock;
+use datanode::{Epoch, KeyRange, RegionId, RegionLeaseHandle, RegionRole, WriteGuard};
 use tokio::sync::{Notify, OnceCell, watch};
 
-use super::hooks;
-use crate::mutex::lock;
-use crate::{Epoch, KeyRange, RegionId, RegionLeaseHandle, RegionRole, WriteGuard};
+use crate::hooks;
 
 /// Maximum length of a chain of requests that applications send while they handle one.
-pub(super) const MAX_DEPTH: usize = 8;
+pub(crate) const MAX_DEPTH: usize = 8;
 
-pub(super) struct Region {
+pub(crate) struct Region {
     pub id: RegionId,
     pub epoch: Epoch,
     pub range: KeyRange,
@@ -46,13 +46,13 @@ struct Activity {
 }
 
 /// A work call or a request. `close` waits until it is dropped.
-pub(super) struct Call {
+pub(crate) struct Call {
     pub region: Arc<Region>,
     depth: usize,
 }
 
 /// An open stream. `close` waits until it is dropped.
-pub(super) struct Stream(Arc<Region>, Arc<str>);
+pub(crate) struct Stream(Arc<Region>, Arc<str>);
 
 impl Region {
     pub fn new(id: RegionId, epoch: Epoch, range: KeyRange) -> Region {

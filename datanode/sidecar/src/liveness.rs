@@ -10,8 +10,8 @@ use futures_util::StreamExt as _;
 use futures_util::future::{Fuse, FusedFuture as _, FutureExt as _};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at};
 
-use super::app::CallError;
-use super::regions::Host;
+use crate::app::CallError;
+use crate::regions::Host;
 
 const PING_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -23,7 +23,7 @@ const START_NOTICE: Duration = Duration::from_secs(5);
 
 /// The evidence that the application runs. A server with one thread answers no ping while it handles a request.
 #[derive(Default)]
-pub(super) struct Liveness {
+pub(crate) struct Liveness {
     /// Whether a response or a chunk has passed since the last check.
     has_progressed: AtomicBool,
     busy_calls: AtomicUsize,
@@ -32,7 +32,7 @@ pub(super) struct Liveness {
 }
 
 /// Excuses the application's silence until it is dropped.
-pub(super) struct Busy {
+pub(crate) struct Busy {
     liveness: Arc<Liveness>,
     is_answered: bool,
 }

@@ -27,7 +27,7 @@ enum Segment {
 
 /// The place to which a request goes.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) enum Target {
+pub(crate) enum Target {
     /// The owner of this key.
     Owner(String),
     /// The local application.
@@ -116,7 +116,7 @@ fn names_hook(path: &str) -> bool {
 }
 
 /// Classifies a path. The first matching pattern applies.
-pub(super) fn classify(routes: &[RoutePattern], path: &str) -> Target {
+pub(crate) fn classify(routes: &[RoutePattern], path: &str) -> Target {
     let Some(relative) = path.strip_prefix('/') else {
         return Target::Invalid("the path must begin with a slash");
     };

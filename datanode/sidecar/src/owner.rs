@@ -4,21 +4,21 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use datanode::RegionLeaseHandle;
 use rustix::process::Signal;
 use tokio::time::timeout;
 
-use super::Rule;
-use super::region::Region;
-use super::regions::Host;
-use super::work::LEASE_POLL;
-use crate::RegionLeaseHandle;
+use crate::Rule;
+use crate::region::Region;
+use crate::regions::Host;
+use crate::work::LEASE_POLL;
 
 /// Time for which requests in progress may finish before the application gets SIGTERM.
 const REQUEST_GRACE: Duration = Duration::from_secs(1);
 
 /// The end of an application that ran while its sidecar owned a region.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
+pub(crate) enum End {
     /// The sidecar stopped the application with SIGTERM, to hand its region over.
     HandedOver,
     /// The application exited by itself, was killed, or could not be started.
@@ -26,7 +26,7 @@ pub(super) enum End {
 }
 
 /// Starts the application at the region's first lease, and holds a guard until all its processes are gone.
-pub(super) async fn run(host: Arc<Host>, region: Arc<Region>) {
+pub(crate) async fn run(host: Arc<Host>, region: Arc<Region>) {
     let (mut is_closed, mut polls) = (region.is_closed.subscribe(), LEASE_POLL.start());
     let (lease, mut guard, call) = loop {
         let begin = || {

@@ -1,0 +1,79 @@
+//! The parts of the SDK from which another crate of this repository builds a proxy or a supervisor. Needs the feature
+//! `internal`. The compatibility promise does not cover this module, or any other item behind that feature.
+
+use std::time::Duration;
+
+use tokio::net::TcpListener;
+
+pub use crate::mutex::lock;
+use crate::shard::Error;
+pub use crate::shard::error::{RETRY, has_outcome, record_outcome};
+pub use crate::shard::forward::Forwarder;
+use crate::shard::http::Listener;
+pub use crate::shard::http::client::{CONNECTION_WINDOW, STREAM_WINDOW, accept_trailers, builder};
+pub use crate::shard::http::listener::{log_refusals, refuse_viewer};
+pub use crate::shard::http::relay::{Relay, from_status};
+pub use crate::shard::metrics::{Metrics, Operation};
+pub use crate::shard::node::ADMIT_WAIT;
+pub use crate::supervisor::{FINAL_CERTIFY_TIMEOUT, StopSignals, exit_certificate};
+use crate::tls::ServerTls;
+use crate::{
+    HeartbeatTask, NotAdmitted, NotMoved, RegionAliveKeeper, RegionId, RegionLeaseHandle, RequestKind,
+    WriteGuard,
+};
+
+/// The rules of a proxy for headers.
+pub mod headers {
+    pub use crate::shard::http::headers::*;
+}
+
+/// Bodies and upgraded connections that end when their key's owner changes.
+pub mod stream {
+    pub use crate::shard::http::stream::*;
+}
+
+/// Enables lookups by key. Call it before any region is opened.
+pub fn index_ranges(keeper: &RegionAliveKeeper) {
+    keeper.index_ranges();
+}
+
+/// Returns the open region whose range has the key. Needs [`index_ranges`].
+pub fn find_region(keeper: &RegionAliveKeeper, key: &[u8]) -> Option<RegionId> {
+    keeper.open_regions().find(key)
+}
+
+/// Like [`RegionAliveKeeper::admit`] with [`ADMIT_WAIT`], and samples the key as a request of this kind.
+pub async fn admit(
+    keeper: &RegionAliveKeeper,
+    kind: RequestKind,
+    region: RegionId,
+    key: &[u8],
+) -> Result<WriteGuard, NotAdmitted> {
+    keeper.admit_as(kind, region, key, ADMIT_WAIT).await
+}
+
+/// Returns whether writes to a region were stopped under its current epoch.
+pub fn is_stopped(lease: &RegionLeaseHandle) -> bool {
+    lease.is_stopped()
+}
+
+/// Like [`HeartbeatTask::shutdown`], but stops waiting for migrations when `hurry` resolves with a reason. `close` runs
+/// once writes are stopped, and metasrv learns of the stop only after it has ended.
+pub async fn shutdown_with(
+    task: &HeartbeatTask,
+    limit: Duration,
+    hurry: impl Future<Output = String>,
+    close: impl Future<Output = ()>,
+) -> Result<(), NotMoved> {
+    task.shutdown_with(limit, hurry, close).await
+}
+
+/// Returns an error for which [`Error::is_overloaded`] is true.
+pub fn overloaded(why: &str) -> Error {
+    Error::overloaded(why)
+}
+
+/// Returns the socket of a port, and its TLS settings.
+pub fn listener_parts(listener: Listener) -> (TcpListener, Option<ServerTls>) {
+    (listener.tcp, listener.tls)
+}
