@@ -2,7 +2,7 @@
 
 .PHONY: test-upgrade deep-upgrade
 
-BASE ?= ec2f32e 0d3ef40 4e1560b 2e0ff25
+BASE ?= 6167c3c ec2f32e 0d3ef40 4e1560b 2e0ff25
 UPGRADE := $(TARGET)/upgrade
 MIXED ?= election failover handover standby deposition regions datanode region_sets terms
 

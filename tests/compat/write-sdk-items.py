@@ -1,13 +1,14 @@
 #!/usr/bin/env python3
 """Prints a Rust module that uses every public item of some crates, from the JSON output of rustdoc.
 
-    write-sdk-items.py DIRECTORY_OF_RUSTDOC_JSON [CRATE...] >items.rs
+    write-sdk-items.py DIRECTORY_OF_RUSTDOC_JSON [CRATE...] [--earlier ITEMS_RS...] >items.rs
 
-It covers the crates of `SDK`, everything that they re-export, and each further CRATE. The module is compiled and never
-run. tests/README.md describes how to make the JSON files. The script fails on any construct that it does
-not know, so no item is left out silently.
+It covers the crates of `SDK`, `metasrv::embed`, everything that they re-export, and each further CRATE. It omits each
+statement that the module of an earlier release has too. The module is compiled and never run. tests/README.md describes
+how to make the JSON files. The script fails on any construct that it does not know, so no item is left out silently.
 """
 
+import argparse
 import json
 import re
 import sys
@@ -21,12 +22,22 @@ Json = Any
 Definition = tuple[str, ...]
 
 SDK = ["datanode", "metasrv_client", "datanode_object", "datanode_postgres", "metasrv_proto"]
+# The supported part of the server's library.
+EMBED = ("metasrv", "embed")
 # Signatures of the SDK name some types of these crates that the SDK does not export.
 SUPPORTING = ["metasrv_core", "metasrv_proto", "metasrv_tls"]
 # The modules that are generated from the protobuf files. proto/tests pins their messages and services.
 PROTOBUF = {("metasrv_proto", "greptime"), ("metasrv_proto", "metasrv")}
-# The implementation of `datanode sidecar`, which the SDK declares internal.
-INTERNAL = {("datanode", "sidecar")}
+# The modules that the SDK declares internal: the sidecar up to 6167c3c, and later what the sidecar's crate uses.
+INTERNAL = {("datanode", "sidecar"), ("datanode", "internal")}
+# Hidden methods that exist only for the sidecar.
+INTERNAL_METHODS = {
+    "datanode::MetaClient::follow_installation",
+    "datanode::RegionAliveKeeper::act_as_sidecar",
+    "datanode::RegionAliveKeeper::record_call",
+    "datanode::shard::http::Listener::with_tls_and_http2",
+    "datanode::tls::ServerTls::with_protocols",
+}
 # Unstable traits, and traits that depend on private fields in a way that no program relies on.
 IGNORED_TRAITS = {"StructuralPartialEq", "TrivialClone", "Freeze", "UnsafeUnpin", "RefUnwindSafe", "UnwindSafe", "Drop"}
 # The tests do not depend on these crates, so they cannot write down a type of theirs.
@@ -102,14 +113,17 @@ class Crates:
             if known["crate_id"] == 0 and number in doc["index"]
         }
         self.names: dict[Definition, str] = {}
-        self.pinned = [*self.exports([name for name in SDK if name in self.docs]), *self.exports(further)]
-        for path, definition in [*self.pinned, *self.exports(SUPPORTING)]:
+        sdk = [*self.exports([name for name in SDK if name in self.docs]), *self.exports(further)]
+        embed = list(self.exports(["::".join(EMBED)])) if EMBED in self.items else []
+        self.pinned = [*sdk, *embed]
+        # An item is named by its first path. `embed` comes last, so that its re-exports rename no item.
+        for path, definition in [*sdk, *self.exports(SUPPORTING), *embed]:
             self.names.setdefault(definition, path)
 
     def exports(self, roots: list[str]) -> Iterator[tuple[str, Definition]]:
         """Yields the public paths below the roots, shortest first. A module with two paths is entered once."""
-        pending: deque[tuple[str, Definition]] = deque((root, (root,)) for root in roots)
-        entered: set[Definition] = {(root,) for root in roots}
+        pending: deque[tuple[str, Definition]] = deque((root, tuple(root.split("::"))) for root in roots)
+        entered = {module for _, module in pending}
         while pending:
             path, module = pending.popleft()
             doc = self.docs[module[0]]
@@ -325,6 +339,8 @@ def implementations(scope: Scope, path: str, data: Json) -> Iterator[str]:
             continue
         for member in map(scope.item, of["items"]):
             kind, content = tagged(member["inner"])
+            if f"{path}::{member['name']}" in INTERNAL_METHODS:
+                continue
             if kind == "function":
                 yield call(inner, f"{path}::{member['name']}", content, of["generics"])
             else:
@@ -401,12 +417,18 @@ def uses(crates: Crates, path: str, definition: Definition) -> Iterator[str]:
 
 
 def main() -> None:
-    crates = Crates(Path(sys.argv[1]), sys.argv[2:])
+    parser = argparse.ArgumentParser(usage=__doc__)
+    parser.add_argument("directory", type=Path)
+    parser.add_argument("crates", nargs="*")
+    parser.add_argument("--earlier", nargs="+", type=Path, default=[])
+    options = parser.parse_args()
+    crates = Crates(options.directory, options.crates)
+    earlier = "".join(path.read_text() for path in options.earlier)
     print(HEADER)
     for path, definition in sorted(crates.pinned):
-        print(f"\n// {path}")
-        for code in uses(crates, path, definition):
-            print(f"const _: () = {{ {code} }};")
+        statements = (f"const _: () = {{ {code} }};" for code in uses(crates, path, definition))
+        if new := [statement for statement in statements if statement not in earlier]:
+            print(f"\n// {path}", *new, sep="\n")
 
 
 if __name__ == "__main__":

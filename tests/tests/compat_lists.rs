@@ -1,5 +1,5 @@
 //! What scripts and other programs rely on is added to, and never changed: commands, flags, variables, pages, fields of JSON documents,
-//! exit codes, metrics and kinds of events.
+//! exit codes, metrics, kinds of events, and the places that a sidecar gives to keys.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,7 +9,8 @@ use metasrv_tests::upgrade::surface::{broken, lists};
 use serde_json::Value;
 
 /// The directory of each release, below `tests/`.
-const RELEASES: [&str; 4] = ["compat", "compat/4e1560b", "compat/0d3ef40", "compat/ec2f32e"];
+const RELEASES: [&str; 5] =
+    ["compat", "compat/4e1560b", "compat/0d3ef40", "compat/ec2f32e", "compat/6167c3c"];
 
 /// Goal: whatever the released programs showed to the outside is there still. Method: the lists that were made of them
 /// (`tests/compat/lists`) against those that are made of today's in the same way.

@@ -8,13 +8,14 @@ use std::time::Duration;
 use datanode::RegionId;
 use datanode::shard::ChangeLog as _;
 use datanode_postgres::Postgres;
-use metasrv_proto::admin::{EventsRecord, NodeOrderRecord, RouteRecord};
+use metasrv_proto::admin::supervisor_client::SupervisorClient;
+use metasrv_proto::admin::{EventsRecord, NodeOrderRecord, OfferStorageRequest, RouteRecord};
 use metasrv_tests::binaries::{Programs, binary};
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::metactl::{self, Run};
 use metasrv_tests::ports::free_port;
 use metasrv_tests::process::Process;
-use metasrv_tests::replica::Replica;
+use metasrv_tests::replica::{Replica, channel};
 use metasrv_tests::shard::database::Database;
 use metasrv_tests::sidecar::{Apps, KEYSPACE};
 use metasrv_tests::upgrade::stored::accounts::{Accounts, DEPOSITS};
@@ -22,7 +23,7 @@ use metasrv_tests::upgrade::stored::disk::{get, put, puts, unpack};
 use metasrv_tests::upgrade::stored::etcd::states;
 use metasrv_tests::upgrade::stored::keyspaces::PUTS;
 use metasrv_tests::upgrade::stored::nodes::Nodes;
-use metasrv_tests::upgrade::stored::{Records, disk::Put};
+use metasrv_tests::upgrade::stored::{Records, disk::Put, recovered};
 use metasrv_tests::upgrade::surface::bundles::files;
 use metasrv_tests::upgrade::user::User;
 use metasrv_tests::wait::eventually;
@@ -59,6 +60,14 @@ release!(of_ec2f32e, "compat/ec2f32e/stored":
     keyspaces_in_an_embedded_store_open, keyspaces_in_an_etcd_open, keyspaces_in_a_snapshot_are_restored,
     a_restore_across_splits_recovers_them, keyspaces_in_a_bucket_open, accounts_in_postgres_open,
     a_backup_is_restored_and_recovered, a_directory_of_bundles_opens, an_exemption_and_a_quarantine_are_kept);
+release!(of_6167c3c, "compat/6167c3c/stored":
+    a_recovered_installation_opens, an_empty_catalog_protects_its_directory,
+    an_etcd_at_work_is_taken_over, the_disks_open, accounts_in_postgres_open, a_directory_of_bundles_opens);
+// These tests are slow, and `of_ec2f32e` runs them on the same formats. They have their own module, so that a tier can omit them.
+release!(of_6167c3c_same_formats, "compat/6167c3c/stored":
+    a_half_undone_migration_is_undone, a_restore_is_finished, keyspaces_in_an_embedded_store_open,
+    keyspaces_in_an_etcd_open, keyspaces_in_a_snapshot_are_restored, a_restore_across_splits_recovers_them,
+    keyspaces_in_a_bucket_open, a_backup_is_restored_and_recovered, an_exemption_and_a_quarantine_are_kept);
 
 fn kept(release: &str, name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(release).join(name)
@@ -485,4 +494,58 @@ async fn an_exemption_and_a_quarantine_are_kept(release: &str) {
     let mut apps = Apps::new(today.directory.path(), &format!("--metasrv {} --work", today.replica.addr()));
     let _sidecars = [apps.start("").await, apps.start("").await, apps.start("").await];
     today.settled().await;
+}
+
+/// Goal: a new leader reads which installation a recovery has replaced, and the names of sidecars in events. A datanode opens a
+/// directory whose catalog is empty. Method: compare the responses with the stored records, while no sidecar runs.
+async fn a_recovered_installation_opens(release: &str) {
+    let directory = unpacked(release, "recovered.tar.gz").await;
+    assert_eq!(directory.path().join("regions/catalog").read_dir().unwrap().count(), 0);
+    let records = Records::read(&directory.path().join("records.txt"));
+    let (etcd, _etcd_directory) = etcd_with(&records).await;
+    let today = Today::start(&["--etcd-endpoints", &etcd.endpoints().join(",")], directory);
+    today.leads().await;
+    let _datanodes = start_datanodes(&today);
+
+    let stored = recovered::installation(&records);
+    assert!(stored.replaces != 0 && stored.replaces != stored.installation, "{stored:?}");
+    eventually(LONG, "a sidecar of the replaced installation learns its successor", async || {
+        let offer = OfferStorageRequest {
+            node_id: 9,
+            installation: stored.replaces,
+            is_sidecar: true,
+            ..OfferStorageRequest::default()
+        };
+        let response = SupervisorClient::new(channel(&today.replica.addr())).offer_storage(offer).await;
+        match response.map(tonic::Response::into_inner) {
+            Ok(it) if (it.replaces, it.installation) == (stored.replaces, stored.installation) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .await;
+
+    let events = today.rows("events --each --since 87600h --limit 10000").await;
+    let is_move = |it: &Value| it["from_node_name"] == "jobs@web-1" && it["node_name"] == "jobs@web-2";
+    assert!(events.iter().any(is_move), "{events:?}");
+
+    today.settled().await;
+    let [Put { region, key, value }] = &puts(today.directory.path())[..] else { panic!("not one put") };
+    let addr = today.rows("region list").await[0]["node_addr"].as_str().unwrap().to_owned();
+    assert_eq!(get(&addr, *region, key).await.unwrap().as_ref(), Some(value));
+    today.is_sound().await;
+}
+
+/// Goal: an empty catalog still shows that its directory has belonged to an installation. Method: delete the file `installation`, and
+/// give the directory to a new installation, whose first region has the id of the stored one.
+async fn an_empty_catalog_protects_its_directory(release: &str) {
+    let directory = unpacked(release, "recovered.tar.gz").await;
+    std::fs::remove_file(directory.path().join("regions/installation")).unwrap();
+    std::fs::remove_dir_all(directory.path().join("datanode-1")).unwrap();
+    let today = Today::start(&["--embedded", "embedded"], directory);
+    today.leads().await;
+    let datanodes = start_datanodes(&today);
+    let created = today.rows("region create --count 1 --on 1").await;
+    assert_eq!(created[0]["region_id"], puts(today.directory.path())[0].region);
+    datanodes[0].wait_for_log("may belong to another installation").await;
+    assert!(!today.directory.path().join("regions/installation").exists());
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::stored::{accounts, backup, disk, etcd, keyspaces, sidecars};
+use super::stored::{accounts, backup, disk, etcd, keyspaces, recovered, sidecars};
 use super::surface;
 use crate::binaries::Programs;
 
@@ -28,6 +28,9 @@ pub async fn keep(old: &Path, sources: &Path, into: &Path) {
         let text: String = items.iter().map(|item| format!("{item}\n")).collect();
         std::fs::write(lists.join(name), text).unwrap_or_else(|error| panic!("{name}: {error}"));
         println!("{name}: {} items", items.len());
+    }
+    if stable["commands.txt"].contains(surface::KEY_SOURCES) {
+        recovered::write(&programs, &stored.join("recovered.tar.gz")).await;
     }
     if stable.contains_key("bundles.txt") {
         let home = tempfile::tempdir().expect("a directory");

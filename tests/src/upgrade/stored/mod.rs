@@ -7,6 +7,7 @@ pub mod disk;
 pub mod etcd;
 pub mod keyspaces;
 pub mod nodes;
+pub mod recovered;
 pub mod sidecars;
 
 use std::fmt::Write as _;

@@ -7,6 +7,7 @@ pub mod bundles;
 mod console;
 mod documents;
 pub mod help;
+mod routing;
 mod sidecar;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +25,9 @@ const PAGES: [&str; 3] = ["/livez", "/readyz", "/metrics"];
 
 /// The item of `commands.txt` that marks a version with keyspaces, fencing and the console.
 pub const KEYSPACES: &str = "metactl keyspace";
+
+/// The item of `commands.txt` that marks 6167c3c and later versions, whose sidecars have `--key` and pass streams.
+pub const KEY_SOURCES: &str = "datanode sidecar --key VALUE";
 
 /// Makes all lists of these programs. What a cluster has to be asked for is asked of a small one. `sources` is the top of the
 /// repository that they were built from: its book has the kinds of events, and the labels of metrics.
@@ -56,7 +60,11 @@ pub async fn lists(programs: &Programs, sources: &Path) -> Lists {
             asked.recovery(programs, &cluster).await;
             drop(cluster);
             lists.insert("bundles.txt", bundles::items(programs).await);
-            lists.insert("sidecar.txt", sidecar::items(programs).await);
+            let has_keys = commands.contains(KEY_SOURCES);
+            let routing = async { if has_keys { routing::lists(programs).await } else { Lists::new() } };
+            let (sidecar, routing) = tokio::join!(sidecar::items(programs, has_keys), routing);
+            lists.insert("sidecar.txt", sidecar);
+            lists.extend(routing);
         }
     }
     lists.extend([

@@ -10,10 +10,11 @@ use crate::http;
 use crate::ports::free_port;
 use crate::sidecar::Apps;
 use crate::wait::eventually;
+use crate::websocket::WebSocket;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) async fn items(programs: &Programs) -> BTreeSet<String> {
+pub(super) async fn items(programs: &Programs, has_streams: bool) -> BTreeSet<String> {
     let cluster = Cluster::steady().etcd(0).programs(std::slice::from_ref(programs)).start().await;
     let mut apps = Apps::new(
         cluster.directory(),
@@ -42,6 +43,12 @@ pub(super) async fn items(programs: &Programs) -> BTreeSet<String> {
             "GET {path} {}",
             http::get(&sidecar.addr, path).await.expect("a response").status
         ));
+    }
+    if has_streams {
+        let mut socket = WebSocket::connect(&sidecar.addr, "/rooms/lobby/socket").await.expect("an upgrade");
+        let reply = socket.exchange("hello").await.expect("a message");
+        let (_pid, region) = reply.split_once(' ').expect("a process and a region");
+        items.insert(format!("a WebSocket to /rooms/lobby/socket has metasrv-region: {region:?}"));
     }
     wait_for(&admin, "/ready").await;
     let metrics = wait_for(&admin, "/metrics").await;
