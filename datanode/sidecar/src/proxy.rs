@@ -106,8 +106,9 @@ fn normalize(parts: &mut Parts, is_forwarded: bool) -> bool {
     }
     if let Some(authority) = parts.uri.authority() {
         // Between sidecars, HTTP/2 names the receiver as the authority.
-        let host = HeaderValue::from_str(authority.as_str()).ok().filter(|_| !is_forwarded);
-        parts.headers.extend(host.map(|host| (HOST, host)));
+        if !is_forwarded && let Ok(host) = HeaderValue::from_str(authority.as_str()) {
+            parts.headers.insert(HOST, host);
+        }
         parts.uri = parts.uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
     }
     is_upgrade
@@ -119,7 +120,9 @@ fn append_client(parts: &mut Parts) {
     let client = client.ip().to_canonical().to_string();
     let earlier = headers::members(&parts.headers, FORWARDED_FOR).filter(|hop| !hop.is_empty());
     let hops = HeaderValue::try_from(earlier.chain([client.as_str()]).collect::<Vec<_>>().join(", "));
-    parts.headers.extend(hops.ok().map(|hops| (FORWARDED_FOR, hops)));
+    if let Ok(hops) = hops {
+        parts.headers.insert(FORWARDED_FOR, hops);
+    }
 }
 
 impl Proxy {
@@ -298,5 +301,42 @@ impl HttpBody for Counted {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         Pin::new(&mut self.body).poll_frame(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parts(uri: &str, name: &HeaderName, lines: &[&str]) -> Parts {
+        let request =
+            lines.iter().fold(Request::builder().uri(uri), |request, line| request.header(name, *line));
+        request.body(()).unwrap().into_parts().0
+    }
+
+    fn lines(parts: &Parts, name: &HeaderName) -> Vec<HeaderValue> {
+        parts.headers.get_all(name).iter().cloned().collect()
+    }
+
+    #[test]
+    fn the_authority_of_a_client_replaces_its_host_header() {
+        for hosts in [&[][..], &["a.example"], &["b.example"]] {
+            let mut parts = parts("http://a.example/x", &HOST, hosts);
+            normalize(&mut parts, false);
+            assert_eq!(lines(&parts, &HOST), ["a.example"], "{hosts:?}");
+        }
+        let mut forwarded = parts("http://127.0.0.1:4001/x", &HOST, &["a.example"]);
+        normalize(&mut forwarded, true);
+        assert_eq!(lines(&forwarded, &HOST), ["a.example"]);
+    }
+
+    #[test]
+    fn each_hop_is_listed_once_in_one_line() {
+        for earlier in [&[][..], &["192.0.2.1"], &["192.0.2.1, 192.0.2.2", "192.0.2.3"]] {
+            let mut parts = parts("/", &FORWARDED_FOR, earlier);
+            parts.extensions.insert(ConnectInfo(SocketAddr::from(([192, 0, 2, 9], 1))));
+            append_client(&mut parts);
+            assert_eq!(lines(&parts, &FORWARDED_FOR), [[earlier, &["192.0.2.9"]].concat().join(", ")]);
+        }
     }
 }

@@ -72,7 +72,9 @@ pub fn prepare_request(request: &mut Request, gateway: &Gateway, is_upgrade: boo
     let headers = request.headers_mut();
     pass_on(headers, version, gateway, is_upgrade);
     // HTTP/2 has the host in the URI, and may split cookies into several lines.
-    headers.extend(authority.map(|host| (HOST, host)));
+    if let Some(host) = authority {
+        headers.insert(HOST, host);
+    }
     let cookies: Vec<&[u8]> = headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
     if cookies.len() > 1
         && let Ok(joined) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
