@@ -51,7 +51,6 @@ const WITNESS: &str = "
     new MutationObserver(() => {
         const verdict = document.getElementById('verdict')?.dataset.verdict;
         if (verdict && verdict !== witness.verdicts.at(-1)) witness.verdicts.push(verdict);
-        if (document.querySelector('#datanodes td')) requestAnimationFrame(() => setTimeout(() => witness.paintedMs ??= performance.now()));
     }).observe(document, { subtree: true, childList: true, attributes: true });";
 
 /// One browser. Its methods act on the current tab.

@@ -6,9 +6,7 @@
 // A benchmark fails by panicking.
 #![allow(clippy::panic)]
 
-pub mod balance;
 pub mod compose;
-pub mod console;
 pub mod crowd;
 pub mod defaults;
 pub mod echo;
@@ -21,7 +19,6 @@ pub mod limits;
 pub mod object;
 pub mod overload;
 pub mod rate;
-pub mod router;
 pub mod scale;
 pub mod shard;
 pub mod sidecar;

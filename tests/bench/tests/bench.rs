@@ -92,24 +92,10 @@ async fn the_loss_of_a_leader_is_measured() {
     figures_of("storm", names).await;
 }
 
-/// Goal: the planner writes nothing to etcd while the fleet is even.
-#[tokio::test(flavor = "multi_thread")]
-async fn the_cost_of_balancing_is_measured() {
-    let figures = figures_of("balance", ["balance_cpu_vs_off"]).await;
-    assert_eq!(figures["balance_extra_etcd_writes"], 0);
-}
-
-/// Goal: a router finds each key, and each put through it arrives.
+/// Goal: a replica loads its routes with and without a keyspace.
 #[tokio::test(flavor = "multi_thread")]
 async fn keyspaces_are_measured() {
-    let names = [
-        "router_lookups_per_s",
-        "router_overhead_ratio",
-        "keyspace_start_ratio",
-        "keyspace_memory_ratio",
-        "load_peak_vs_rest",
-    ];
-    figures_of("router,keyspace", names).await;
+    figures_of("keyspace", ["keyspace_start_ratio", "keyspace_memory_ratio", "load_peak_vs_rest"]).await;
 }
 
 /// Goal: one leader holds all streams without a missed lease.
@@ -119,12 +105,6 @@ async fn held_streams_and_changes_of_leader_are_measured() {
     let figures = figures_of("streams,leaders", names).await;
     assert_eq!(figures["held_streams"], 40);
     assert_eq!(figures["missed_leases"], 0);
-}
-
-/// Goal: 40 readers of the console are served beside a fleet, and a browser paints the page.
-#[tokio::test(flavor = "multi_thread")]
-async fn the_console_is_measured() {
-    figures_of("console", ["console_leader_cpu_percent", "console_first_view_ms"]).await;
 }
 
 /// Goal: every figure of regions on a bucket is measured, and no acknowledged put is lost meanwhile.

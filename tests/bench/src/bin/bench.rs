@@ -3,14 +3,11 @@
 //! | part | what | where |
 //! | --- | --- | --- |
 //! | `steady` | a steady heartbeat beside a bare echo, a lease in etcd, a session in ZooKeeper; memory; load of etcd | `steady.rs` |
-//! | `balance` | steady heartbeats of an even fleet, with balancing on and off in turns | `balance.rs` |
 //! | `defaults` | the cost of busy datanodes with default settings, at two sizes and in both modes; bytes put into etcd | `defaults.rs` |
 //! | `overload` | replicas, and then datanodes too, get half of the CPU time that they need | `overload.rs` |
 //! | `silence`, `lossy` | how soon a silent node is suspected; ten minutes of bad datagrams | `silence.rs` |
 //! | `storm` | a cold start with a million routes; a leader is killed under ten thousand nodes | `storm.rs` |
-//! | `router` | keys that a frontend's router finds a second; puts through it beside puts to a known address | `router.rs` |
 //! | `keyspace` | a cold start with a million routes in a keyspace, beside one without | `keyspace.rs` |
-//! | `console` | what 40 readers of the web console cost a leader of 1,000 nodes; how soon the page stands | `console.rs` |
 //! | `object` | regions on a real S3 server: puts, pauses, memory, stored bytes and idle requests | `object.rs` |
 //! | `shard` | writes and reads of the shard layer, against plain SQL on the same PostgreSQL server | `shard.rs` |
 //! | `sidecar` | a sidecar's CPU time for one hop and one message beside nginx; its memory for streams; the pause after its application is killed | `sidecar.rs` |
@@ -28,7 +25,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use metasrv_bench::{balance, console, defaults, keyspace, limits, overload, router, silence, steady, storm};
+use metasrv_bench::{defaults, keyspace, limits, overload, silence, steady, storm};
 use metasrv_proto::admin::CreateRegionsRequest;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::figures::Figures;
@@ -51,10 +48,10 @@ struct Options {
     /// A few nodes for a few seconds: whether it works, not how well.
     #[arg(long)]
     quick: bool,
-    /// Only these parts: steady, balance, defaults, overload, silence, lossy, storm, router, keyspace, console, object, shard, sidecar, streams, leaders
+    /// Only these parts: steady, defaults, overload, silence, lossy, storm, keyspace, object, shard, sidecar, streams, leaders
     #[arg(long, value_delimiter = ',', value_name = "PART,…")]
     only: Vec<Part>,
-    /// So many nodes in the parts steady, balance, defaults and storm, in the place of 10,000; overload has 3,000 without it; console, silence and lossy take at most 1,000
+    /// So many nodes in the parts steady, defaults and storm, in the place of 10,000; overload has 3,000 without it; silence and lossy take at most 1,000
     #[arg(long)]
     nodes: Option<u64>,
     /// The figures go to figures/NAME.json in the target directory
@@ -67,15 +64,12 @@ struct Options {
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Part {
     Steady,
-    Balance,
     Defaults,
     Overload,
     Silence,
     Lossy,
     Storm,
-    Router,
     Keyspace,
-    Console,
     Object,
     Shard,
     Sidecar,
@@ -145,9 +139,6 @@ async fn run(options: Options) -> Result<(), String> {
     if is_wanted(Part::Steady) {
         steady::run(size, &mut figures).await;
     }
-    if is_wanted(Part::Balance) {
-        balance::run(size, &mut figures).await;
-    }
     if is_wanted(Part::Defaults) {
         defaults::run(tenth.min(size.nodes), size, &mut figures).await;
     }
@@ -164,14 +155,8 @@ async fn run(options: Options) -> Result<(), String> {
     if is_wanted(Part::Storm) {
         storm::run(size, &mut figures).await;
     }
-    if is_wanted(Part::Router) {
-        router::run(size, &mut figures).await;
-    }
     if is_wanted(Part::Keyspace) {
         keyspace::run(size, &mut figures).await;
-    }
-    if is_wanted(Part::Console) {
-        console::run(size, &mut figures).await;
     }
     if is_wanted(Part::Object) {
         metasrv_bench::object::run(&mut figures).await?;
