@@ -1,44 +1,41 @@
 //! compose.s3.yaml: three datanodes in separate containers that share only a bucket. No acknowledged put may be lost.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use super::engine::docker;
+use super::manual::KEY_VALUE_STORE;
 use super::project::Project;
 use crate::{count, millis};
 use metasrv_tests::figures::Figures;
 use metasrv_tests::object::client::{Keyspace, Writers};
 use metasrv_tests::wait::reach;
 
-/// The time limit of one command in a container.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
-
 /// Splits regions, kills a datanode, pauses another, and merges the regions again, all under writers.
 ///
 /// # Errors
 /// A step failed, or a put was lost. The project may still exist then.
 pub async fn run(tool: Option<&str>, figures: &mut Figures) -> Result<(), String> {
-    let project = Project::prepare(tool).await?.with_bucket();
-    project.up().await?;
+    let mut project = Project::prepare(tool).await?;
+    for words in project.up(KEY_VALUE_STORE).await? {
+        project.compose(&words).await?;
+    }
     share_no_volume(&project).await?;
-    let inside = async |service: &str, line: &str| {
-        project.compose(["exec", "-T", service].into_iter().chain(line.split(' ')), COMMAND_TIMEOUT).await
-    };
+    let inside = async |service: &str, line: &str| project.compose(&format!("exec {service} {line}")).await;
     // A change is refused while another one has the region.
     let metactl =
         async |line: &str| reach(line, async || inside("metasrv-1", &format!("metactl {line}")).await).await;
-    metactl("keyspace create users --range --at h p").await?;
-    inside("datanode-1", "datanode put --keyspace users ada 1815").await?;
+    metactl("keyspace create ranges --range --at h p").await?;
+    inside("datanode-1", "datanode put --keyspace ranges ada 1815").await?;
 
     let local = |port: &u16| format!("127.0.0.1:{port}");
     let replicas: Vec<String> = project.replica_ports.iter().map(local).collect();
     let keyspace =
-        Keyspace::connect(&replicas, "users", (1..).zip(project.datanode_ports.iter().map(local)).collect())
+        Keyspace::connect(&replicas, "ranges", (1..).zip(project.datanode_ports.iter().map(local)).collect())
             .await?;
     let writers = Writers::start(&keyspace, ["b", "f", "j", "n", "r", "w"]);
     writers.progress().await?;
     for at in ["d", "l", "t"] {
-        metactl(&format!("keyspace split users --at {at}")).await?;
+        metactl(&format!("keyspace split ranges --at {at}")).await?;
     }
     writers.progress().await?;
 
@@ -55,14 +52,14 @@ pub async fn run(tool: Option<&str>, figures: &mut Figures) -> Result<(), String
     project.healthy(&paused).await?;
 
     for at in ["d", "p", "t"] {
-        metactl(&format!("keyspace merge users --at {at}")).await?;
+        metactl(&format!("keyspace merge ranges --at {at}")).await?;
     }
     writers.progress().await?;
     let (acknowledged, lost) = writers.finish().await?;
     figures.add("compose_s3_acknowledged_puts", count(acknowledged as u64), "puts");
     figures.add("compose_s3_lost_puts", count(lost.len() as u64), "puts");
-    let first = inside("datanode-2", "datanode get --keyspace users ada").await?;
-    project.down().await?;
+    let first = inside("datanode-2", "datanode get --keyspace ranges ada").await?;
+    project.down(KEY_VALUE_STORE).await?;
     if lost.is_empty() && first == "1815" {
         Ok(())
     } else {

@@ -10,33 +10,30 @@ use tempfile::TempDir;
 use tokio::process::Command;
 
 use super::engine::{docker, labelled, output};
+use super::manual::{self, CONTAINERS, KEY_VALUE_STORE};
 use metasrv_tests::ports::free_port;
 use metasrv_tests::wait::reach;
 
-/// What users get, and what they put over it for certificates.
-const FILE: &str = "compose/compose.yaml";
-const WITH_CERTIFICATES: &str = "compose/compose.tls.yaml";
-
-/// The cluster on a bucket, which replaces both.
-const ON_A_BUCKET: &str = "compose/compose.s3.yaml";
+/// The files of deploy/ that Compose reads.
+const FILES: [&str; 5] = [
+    "compose/compose.yaml",
+    "compose/compose.tls.yaml",
+    "compose/compose.s3.yaml",
+    "compose/.env",
+    "metasrv.toml",
+];
 
 /// What is made bears this name. One run at a time: see [`lock`].
 const NAME: &str = "metasrv-compose-test";
 
-/// Nine containers start, in three waves that wait for one another's health.
-const UP: Duration = Duration::from_secs(150);
-
-/// Nine containers end, each within its grace period.
-const DOWN: Duration = Duration::from_secs(90);
+/// The slowest command starts nine containers, in three waves that wait for one another's health.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// How many there are of each: etcd, metasrv, datanode.
 pub const MEMBERS: u16 = 3;
 
 /// The id of the first datanode that starts only when it is named.
 pub const ADDED_DATANODE: u16 = MEMBERS + 1;
-
-/// The profile of the datanodes that start only when they are named.
-const SCALE_OUT: &str = "scale-out";
 
 /// The replicas' command in compose.yaml.
 const SERVE: &str = r#"["serve"]"#;
@@ -48,8 +45,9 @@ const SERVE_WITH_SHORT_ROUNDS: &str = r#"["serve", "--sharding-round", "1s"]"#;
 pub struct Project {
     tool: Vec<String>,
     directory: TempDir,
-    /// What is read, one over the other.
-    files: Vec<&'static str>,
+    working_directory: PathBuf,
+    /// Options that precede each command.
+    options: String,
     environment: Vec<(String, String)>,
     /// gRPC ports of the replicas on 127.0.0.1, in their order.
     pub replica_ports: Vec<u16>,
@@ -69,7 +67,6 @@ impl Project {
         };
         let directory = copy_of_deploy().map_err(|error| format!("deploy/ cannot be copied: {error}"))?;
         let mut environment = vec![
-            ("COMPOSE_PROJECT_NAME".to_owned(), NAME.to_owned()),
             ("METASRV_IMAGE".to_owned(), "metasrv:offline".to_owned()),
             ("ETCD_IMAGE".to_owned(), "metasrv-etcd:offline".to_owned()),
             ("S3_IMAGE".to_owned(), "metasrv-s3:offline".to_owned()),
@@ -84,23 +81,29 @@ impl Project {
         ports("METASRV_HTTP_PORT", MEMBERS);
         let datanode_ports = ports("DATANODE_PORT", ADDED_DATANODE);
         let tool = tool.split_whitespace().map(str::to_owned).collect();
-        let files = vec![FILE];
-        let project = Project { tool, directory, files, environment, replica_ports, datanode_ports };
-        println!("{} {}", project.tool.join(" "), project.compose(["version"], UP).await?);
+        let (working_directory, options) = (directory.path().to_owned(), String::new());
+        let project = Project {
+            tool,
+            directory,
+            working_directory,
+            options,
+            environment,
+            replica_ports,
+            datanode_ports,
+        };
+        println!("{} {}", project.tool.join(" "), project.compose("version").await?);
         remove_everything().await?;
         Ok(project)
     }
 
-    /// The same with certificates.
-    pub fn with_certificates(mut self) -> Project {
-        self.files.push(WITH_CERTIFICATES);
-        self
-    }
-
-    /// The cluster on a bucket instead.
-    pub fn with_bucket(mut self) -> Project {
-        self.files = vec![ON_A_BUCKET];
-        self
+    /// Adds the manual's options for TLS to each command.
+    ///
+    /// # Errors
+    /// The manual does not have them.
+    pub fn with_certificates(self) -> Result<Project, String> {
+        let words = manual::words(CONTAINERS, "| Use TLS")?;
+        let options = words.strip_suffix(" up -d").ok_or(format!("{words:?} does not end with `up -d`"))?;
+        Ok(Project { options: options.to_owned(), ..self })
     }
 
     /// Shortens the planner's round and the balance delay. Call it before [`Project::up`].
@@ -108,60 +111,59 @@ impl Project {
     /// # Errors
     /// The copy of compose.yaml cannot be changed.
     pub fn with_fast_balancing(self) -> Result<Project, String> {
-        let path = self.directory.path().join(FILE);
+        let path = self.directory.path().join("deploy/compose/compose.yaml");
         let text = std::fs::read_to_string(&path).map(|text| text.replace(SERVE, SERVE_WITH_SHORT_ROUNDS));
         let changed = text.and_then(|text| std::fs::write(&path, text));
         changed.map(|()| self).map_err(|error| format!("{}: {error}", path.display()))
     }
 
-    /// Starts [`ADDED_DATANODE`] with the command of docs/deploy/containers.md.
+    /// Runs the page's block of commands up to its `up`, and waits until every container is healthy. Returns the remaining commands.
     ///
     /// # Errors
-    /// The tool fails.
-    pub async fn add_datanode(&self) -> Result<(), String> {
-        self.compose(["up", "-d", &format!("datanode-{ADDED_DATANODE}")], UP).await.map(drop)
+    /// A command fails or is unknown to this test, or a container does not get healthy.
+    pub async fn up(&mut self, page: &str) -> Result<Vec<String>, String> {
+        let block = manual::block(page)?;
+        let mut commands = Vec::new();
+        for line in block.lines() {
+            match line.split_once(' ') {
+                Some(("cd", path)) if commands.is_empty() => self.working_directory.push(path),
+                Some(("export", variables)) if commands.is_empty() => {
+                    let variables = variables.split(' ').filter_map(|it| it.split_once('='));
+                    self.environment
+                        .extend(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
+                }
+                _ => match line.strip_prefix("docker compose ") {
+                    Some(words) => commands.push(words.to_owned()),
+                    None => return Err(format!("{page}: the test cannot run {line:?}")),
+                },
+            }
+        }
+        self.compose(&commands.remove(0)).await?;
+        // On a bucket, the replicas' own checks cover the single etcd.
+        for kind in ["etcd", "metasrv", "datanode"].into_iter().skip(usize::from(page == KEY_VALUE_STORE)) {
+            for number in 1..=MEMBERS {
+                self.healthy(&format!("{kind}-{number}")).await?;
+            }
+        }
+        Ok(commands)
     }
 
-    /// Runs the tool with these words in the copy of deploy/compose.
+    /// Runs the tool with these words, in the directory and with the variables of the page. The project's name is always the test's.
     ///
     /// # Errors
-    /// It fails, or takes longer.
-    pub async fn compose<'a>(
-        &self,
-        words: impl IntoIterator<Item = &'a str>,
-        limit: Duration,
-    ) -> Result<String, String> {
+    /// It fails, or takes too long.
+    pub async fn compose(&self, words: &str) -> Result<String, String> {
         let [program, first @ ..] = self.tool.as_slice() else { return Err("no tool is named".to_owned()) };
+        if words.split(' ').any(|word| word == "-p" || word.starts_with("--project-name")) {
+            return Err(format!("{words:?} would change a project that the test does not own"));
+        }
+        // There is no terminal.
+        let words = words.strip_prefix("exec ").map_or(words.to_owned(), |rest| format!("exec -T {rest}"));
         let mut command = Command::new(program);
-        command.args(first);
-        for file in &self.files {
-            command.arg("--file").arg(self.directory.path().join(file));
-        }
-        command.args(words);
-        command.envs(self.environment.iter().map(|(name, value)| (name, value)));
-        output(command, limit).await
-    }
-
-    /// `up -d`, and waits until every container is healthy.
-    ///
-    /// # Errors
-    /// One does not get there.
-    pub async fn up(&self) -> Result<(), String> {
-        self.compose(["up", "-d"], UP).await?;
-        for service in self.services() {
-            self.healthy(&service).await?;
-        }
-        Ok(())
-    }
-
-    /// The services that have a health check. On a bucket, the replicas' own checks cover the single etcd.
-    pub fn services(&self) -> Vec<String> {
-        let of = |kind: &str| (1..=MEMBERS).map(|number| format!("{kind}-{number}")).collect::<Vec<_>>();
-        ["etcd", "metasrv", "datanode"]
-            .into_iter()
-            .skip(usize::from(self.files == [ON_A_BUCKET]))
-            .flat_map(of)
-            .collect()
+        command.args(first).args(self.options.split_whitespace()).args(words.split_whitespace());
+        command.current_dir(&self.working_directory).env_remove("COMPOSE_FILE");
+        command.envs(self.environment.iter().cloned()).env("COMPOSE_PROJECT_NAME", NAME);
+        output(command, COMMAND_TIMEOUT).await
     }
 
     /// The id of a service's container.
@@ -206,7 +208,7 @@ impl Project {
     /// # Errors
     /// The tool fails, or the new container does not get healthy.
     pub async fn recreate(&self, service: &str) -> Result<(), String> {
-        self.compose(["up", "-d", "--no-deps", "--force-recreate", service], UP).await?;
+        self.compose(&manual::words(CONTAINERS, "| Apply a change")?.replace("metasrv-1", service)).await?;
         self.healthy(service).await
     }
 
@@ -217,15 +219,15 @@ impl Project {
 
     /// The configuration file of the replicas, which belongs to this project alone.
     pub fn configuration(&self) -> PathBuf {
-        self.directory.path().join("metasrv.toml")
+        self.directory.path().join("deploy/metasrv.toml")
     }
 
-    /// `down` with all volumes, and a look whether anything is left.
+    /// Runs the page's command that removes the cluster and its data, and checks that nothing is left.
     ///
     /// # Errors
     /// Something is.
-    pub async fn down(self) -> Result<(), String> {
-        self.compose(["--profile", SCALE_OUT, "down", "--volumes", "--remove-orphans"], DOWN).await?;
+    pub async fn down(self, page: &str) -> Result<(), String> {
+        self.compose(&manual::words(page, "down --volumes")?).await?;
         for kind in KINDS {
             let left = labelled(&[kind, "ls"], NAME).await?;
             if !left.is_empty() {
@@ -261,7 +263,7 @@ async fn a_tool() -> Result<&'static str, String> {
         let mut words = tool.split(' ');
         let mut command = Command::new(words.next().unwrap_or_default());
         command.args(words).arg("version");
-        match output(command, UP).await {
+        match output(command, COMMAND_TIMEOUT).await {
             Ok(_) => return Ok(tool),
             Err(why) => said.push(why),
         }
@@ -291,9 +293,9 @@ pub fn top() -> &'static Path {
 fn copy_of_deploy() -> std::io::Result<TempDir> {
     let deploy = top().join("deploy");
     let copy = tempfile::Builder::new().prefix(&format!("{NAME}-")).tempdir()?;
-    std::fs::create_dir(copy.path().join("compose"))?;
-    for file in [FILE, WITH_CERTIFICATES, ON_A_BUCKET, "compose/.env", "metasrv.toml"] {
-        std::fs::write(copy.path().join(file), std::fs::read(deploy.join(file))?)?;
+    std::fs::create_dir_all(copy.path().join("deploy/compose"))?;
+    for file in FILES {
+        std::fs::write(copy.path().join("deploy").join(file), std::fs::read(deploy.join(file))?)?;
     }
     // The containers' users are not ours.
     let everybody = std::os::unix::fs::PermissionsExt::from_mode(0o755);

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use tokio::process::Command;
 
 use super::engine::{docker, ended_at, output};
+use super::manual::{self, CONTAINERS};
 use super::project::{ADDED_DATANODE, MEMBERS, Project, top};
 use super::world::World;
 use metasrv_tests::binaries::binary;
@@ -19,9 +20,6 @@ const IMAGES: Duration = Duration::from_secs(120);
 
 /// One look of an operator's tool.
 const METACTL: Duration = Duration::from_secs(20);
-
-/// Regions are created, opened and leased.
-const REGIONS: Duration = Duration::from_secs(90);
 
 /// So many leaders are killed, one after another.
 const KILLS: usize = 3;
@@ -37,11 +35,14 @@ const QUIET: Duration = Duration::from_millis(700);
 /// # Errors
 /// What did not work. The project may still be there then.
 pub async fn run(tool: Option<&str>, figures: &mut Figures) -> Result<(), String> {
-    let project = Project::prepare(tool).await?.with_fast_balancing()?;
+    let mut project = Project::prepare(tool).await?.with_fast_balancing()?;
     let began = now();
-    project.up().await?;
-    let world = World::begin(&project).await?;
+    let commands = project.up(CONTAINERS).await?;
     figures.add("compose_up_s", now().since(began).as_secs_f64(), "s");
+    put_and_get(&project, &commands).await?;
+    // The next steps need a writer on every region, so they create their own.
+    project.compose("exec metasrv-1 metactl keyspace drop users --yes").await?;
+    let world = World::begin(&project).await?;
     look_with_metactl(&project).await?;
     kill_the_leader(&project, &world, figures).await?;
     disconnect_a_datanode(&project, &world, figures).await?;
@@ -51,7 +52,7 @@ pub async fn run(tool: Option<&str>, figures: &mut Figures) -> Result<(), String
     figures.add("compose_lost_puts", count(lost.len()), "puts");
     let findings = world.findings().await?;
     drop(world);
-    project.down().await?;
+    project.down(CONTAINERS).await?;
     match lost.iter().chain(&findings).next() {
         None => Ok(()),
         Some(_) => Err(format!("lost: {lost:?}; found in the store: {findings:?}")),
@@ -63,21 +64,27 @@ pub async fn run(tool: Option<&str>, figures: &mut Figures) -> Result<(), String
 /// # Errors
 /// What did not hold, or did not come in time.
 pub async fn with_certificates(tool: Option<&str>) -> Result<(), String> {
-    let project = Project::prepare(tool).await?.with_certificates();
-    project.up().await?;
-    let metactl = ["exec", "-T", "metasrv-1", "metactl"];
-    let inside = async |words: &[&'static str]| {
-        project.compose(metactl.into_iter().chain(words.iter().copied()), REGIONS).await
-    };
-    inside(&["region", "create", "--count", "12", "--wait", "--timeout", "60s"]).await?;
-    println!("with certificates:\n{}", inside(&["status"]).await?);
+    let mut project = Project::prepare(tool).await?.with_certificates()?;
+    let commands = project.up(CONTAINERS).await?;
+    put_and_get(&project, &commands).await?;
+    println!("with certificates:\n{}", project.compose("exec metasrv-1 metactl status").await?);
     let addrs: Vec<String> = project.replica_ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let mut plain = Command::new(binary("metactl"));
     plain.args(["--metasrv", &addrs.join(","), "status", "--timeout", "3s"]);
     if output(plain, METACTL).await.is_ok() {
         return Err("replicas that have certificates speak to somebody without one".to_owned());
     }
-    project.down().await
+    project.down(CONTAINERS).await
+}
+
+/// Runs the page's commands after `up`. The last one must print the value that the one before it has put.
+async fn put_and_get(project: &Project, commands: &[String]) -> Result<(), String> {
+    let [.., put, get] = commands else { return Err(format!("no put and get in {commands:?}")) };
+    let mut printed = String::new();
+    for words in commands {
+        printed = project.compose(words).await?;
+    }
+    if put.rsplit(' ').next() == Some(&printed) { Ok(()) } else { Err(format!("{get} prints {printed:?}")) }
 }
 
 /// Builds the images from these binaries.
@@ -105,8 +112,7 @@ async fn look_with_metactl(project: &Project) -> Result<(), String> {
     let mut command = Command::new(binary("metactl"));
     command.args(["--metasrv", &addrs.join(","), "status"]);
     println!("{}", output(command, METACTL).await?);
-    let inside =
-        project.compose(["exec", "-T", "metasrv-1", "metactl", "status", "-o", "json"], METACTL).await?;
+    let inside = project.compose("exec metasrv-1 metactl status -o json").await?;
     serde_json::from_str::<serde_json::Value>(&inside)
         .map_err(|error| format!("{error}: metactl in the container says {inside:?}"))?;
     Ok(())
@@ -197,7 +203,7 @@ async fn disconnect_a_datanode(
 async fn add_a_datanode(project: &Project, world: &World, figures: &mut Figures) -> Result<(), String> {
     world.unpin_regions().await?;
     let began = now();
-    project.add_datanode().await?;
+    project.compose(&manual::words(CONTAINERS, "| Add a datanode")?).await?;
     world.wait_until_even(ADDED_DATANODE).await?;
     figures.add("compose_scale_out_s", now().since(began).as_secs_f64(), "s");
     Ok(())
