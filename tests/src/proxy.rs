@@ -1,4 +1,4 @@
-//! A TCP proxy that can hold, delay, throttle and count traffic.
+//! A TCP proxy that can hold, delay, throttle, lose and count traffic.
 //!
 //! While the proxy holds traffic, it still accepts connections. Held requests reach the server after [`Proxy::release`], even if
 //! their sender has given up. These are the late writes that a storage must fence.
@@ -14,9 +14,9 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::ports::free_port;
 
@@ -26,16 +26,32 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// reconnect once a second for two minutes open 1,080.
 const MAX_CONNECTIONS: usize = 2_048;
 
-/// The connections whose traffic the proxy holds.
+/// A single read of this size is part of a large message.
+const LARGE_CHUNK_BYTES: usize = 4 << 10;
+
+/// The fate of a lost request. In each case the client's connection is closed without an answer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Loss {
+    /// The server gets the request.
+    Answer,
+    /// The server never gets the request, and its connection stays open.
+    Request,
+    /// The server gets the request 300 ms after the client has given up.
+    Delayed,
+}
+
+/// The traffic that the proxy holds.
 #[derive(Clone, Copy, Default)]
 enum Held {
     #[default]
     None,
     All,
-    /// The first ones, up to this number.
+    /// The first connections, up to this number.
     First(u64),
-    /// Those of the process with this id.
+    /// The connections of the process with this id.
     Process(u32),
+    /// Chunks of at least [`LARGE_CHUNK_BYTES`].
+    LargeChunks,
 }
 
 #[derive(Default)]
@@ -47,6 +63,8 @@ struct State {
     link: std::sync::Mutex<Option<Link>>,
     /// If set, only chunks that contain this text count as requests.
     marker: std::sync::OnceLock<&'static str>,
+    /// The last bytes of the next request to lose, and its fate.
+    loss: std::sync::Mutex<Option<(&'static [u8], Loss)>>,
     connections: AtomicU64,
     requests: AtomicU64,
     writes: AtomicU64,
@@ -151,6 +169,21 @@ impl Proxy {
         self.state.held.send_replace(Held::First(self.state.connections.load(SeqCst)));
     }
 
+    /// Holds each connection at its next large message, and relays small messages.
+    pub fn hold_large_chunks(&self) {
+        self.state.held.send_replace(Held::LargeChunks);
+    }
+
+    /// Loses the next request that ends with `ending`.
+    pub fn lose_next(&self, ending: &'static [u8], loss: Loss) {
+        *self.state.loss.lock().expect("no holder panics") = Some((ending, loss));
+    }
+
+    /// Returns whether the request of [`Proxy::lose_next`] is still to come.
+    pub fn is_loss_pending(&self) -> bool {
+        self.state.loss.lock().expect("no holder panics").is_some()
+    }
+
     /// Delivers the held traffic, and relays again.
     pub fn release(&self) {
         self.state.held.send_replace(Held::None);
@@ -184,14 +217,20 @@ impl Proxy {
 }
 
 async fn relay(mut client: TcpStream, state: Arc<State>, mut passage: Passage) -> io::Result<()> {
-    passage.wait_until_open().await?;
+    passage.wait_until_open(0).await?;
     let server = state.server.borrow().clone();
     let mut server = TcpStream::connect(server).await?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
     let ((from_client, to_client), (from_server, to_server)) = (client.split(), server.split());
     let is_answered = AtomicBool::new(true);
+    let (lose, mut lost) = mpsc::channel(1);
     let requests = copy(from_client, to_server, passage.clone(), |bytes| {
+        let loss = state.loss.lock().expect("no holder panics").take_if(|(end, _)| bytes.ends_with(end));
+        if let Some((_, loss)) = loss {
+            lose.try_send((loss, bytes.to_vec())).expect("a connection loses only one request");
+            return None;
+        }
         state.sent.fetch_add(bytes.len() as u64, SeqCst);
         let is_request = match state.marker.get() {
             Some(marker) => String::from_utf8_lossy(bytes).contains(marker),
@@ -199,35 +238,45 @@ async fn relay(mut client: TcpStream, state: Arc<State>, mut passage: Passage) -
         };
         let passed_at = state.queue_on_link(bytes.len());
         if !is_request {
-            return passed_at;
+            return Some(passed_at);
         }
         state.requests.fetch_add(1, SeqCst);
         state.writes.fetch_add(u64::from(!bytes.starts_with(b"GET") && !bytes.starts_with(b"HEAD")), SeqCst);
-        passed_at + Duration::from_millis(state.delay_ms.load(SeqCst))
+        Some(passed_at + Duration::from_millis(state.delay_ms.load(SeqCst)))
     });
     let responses = copy(from_server, to_client, passage, |_| {
         is_answered.store(true, SeqCst);
-        Instant::now()
+        Some(Instant::now())
     });
     // A failure of one direction must not discard the bytes that the other still holds.
-    let (requests, responses) = tokio::join!(requests, responses);
-    requests.and(responses)
+    let (loss, request) = tokio::select! {
+        (requests, responses) = async { tokio::join!(requests, responses) } => return requests.and(responses),
+        Some(lost) = lost.recv() => lost,
+    };
+    drop(client);
+    if loss == Loss::Delayed {
+        sleep(Duration::from_millis(300)).await;
+    }
+    if loss != Loss::Request {
+        server.write_all(&request).await?;
+    }
+    server.read(&mut vec![0; BUFFER_BYTES]).await.map(drop)
 }
 
-/// Copies one direction. `inspect` sees each chunk, and returns the time at which to send it. The end of the stream is held too, so
-/// a server keeps the locks of a client that is cut off.
+/// Copies one direction. `inspect` sees each chunk, and returns the time at which to send it, or `None` to send nothing more. The end
+/// of the stream is held too, so a server keeps the locks of a client that is cut off.
 async fn copy(
     mut from: ReadHalf<'_>,
     mut to: WriteHalf<'_>,
     mut passage: Passage,
-    inspect: impl Fn(&[u8]) -> Instant,
+    inspect: impl Fn(&[u8]) -> Option<Instant>,
 ) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         let read = from.read(&mut buffer).await;
-        passage.wait_until_open().await?;
+        passage.wait_until_open(*read.as_ref().unwrap_or(&0)).await?;
         let Ok(length @ 1..) = read else { return to.shutdown().await };
-        let due = inspect(&buffer[..length]);
+        let Some(due) = inspect(&buffer[..length]) else { return std::future::pending().await };
         if due > Instant::now() {
             sleep_until(due).await;
         }
@@ -248,13 +297,14 @@ struct Passage {
 }
 
 impl Passage {
-    async fn wait_until_open(&mut self) -> io::Result<()> {
+    async fn wait_until_open(&mut self, chunk_bytes: usize) -> io::Result<()> {
         loop {
             let held = *self.held.borrow_and_update();
             match held {
                 Held::None => return Ok(()),
                 Held::First(count) if self.number >= count => return Ok(()),
                 Held::Process(pid) if !self.belongs_to(pid).await? => return Ok(()),
+                Held::LargeChunks if chunk_bytes < LARGE_CHUNK_BYTES => return Ok(()),
                 _ => self.held.changed().await.map_err(io::Error::other)?,
             }
         }

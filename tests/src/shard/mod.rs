@@ -2,6 +2,5 @@
 
 pub mod database;
 pub mod ledger;
-pub mod proxy;
 pub mod replication;
 pub mod service;

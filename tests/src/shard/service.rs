@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use super::database::Database;
-use super::proxy::Proxy;
+use super::database::{Database, url_at};
 use crate::binaries::Programs;
 use crate::cluster::Cluster;
 use crate::http::Client;
 use crate::metactl;
 use crate::ports::free_port;
 use crate::process::Process;
+use crate::proxy::Proxy;
 use crate::wait::{eventually, now};
 
 /// Longest wait for the service to recover.
@@ -42,7 +42,7 @@ impl Service {
     pub async fn start(is_fenced: bool) -> Service {
         let database = Database::start();
         let cluster = Cluster::builder().replicas(1).timing("2s", "2s", "200ms").start().await;
-        let proxy = Proxy::start(database.port).await;
+        let proxy = Proxy::start(database.addr()).await;
         let mut service = Service { nodes: Vec::new(), addrs: Vec::new(), proxy, cluster, database };
         service.add_node().await;
         service.metactl("keyspace create accounts --range --wait").await;
@@ -56,8 +56,13 @@ impl Service {
 
     async fn add_node(&mut self) {
         let (id, metasrv) = (self.nodes.len() as u64 + 1, self.cluster.addrs().join(","));
-        let (node, addr) =
-            start_node(&Programs::default(), id, &metasrv, &self.proxy.url(), self.cluster.directory());
+        let (node, addr) = start_node(
+            &Programs::default(),
+            id,
+            &metasrv,
+            &url_at(self.proxy.port()),
+            self.cluster.directory(),
+        );
         self.nodes.push(node);
         self.addrs.push(addr);
         self.cluster.connected(&Vec::from_iter(1..=id)).await;

@@ -1,6 +1,6 @@
 //! `examples/accounts` under faults. In each test, 16 depositors check that no deposit is lost or doubled and that no read is stale.
 
-use metasrv_tests::shard::proxy::Loss;
+use metasrv_tests::proxy::Loss;
 use metasrv_tests::shard::service::{Depositors, RECOVERY, Service, request};
 use metasrv_tests::wait::eventually;
 use rustix::process::Signal;
@@ -65,11 +65,11 @@ async fn pause_during_load(service: &Service) {
     let fill =
         "INSERT INTO accounts SELECT 'z' || n || repeat('x', 2000), 'z', 1 FROM generate_series(1, 25000) n";
     service.database.execute(fill).await;
-    service.proxy.stall_large_results(true);
+    service.proxy.hold_large_chunks();
     service.metactl("region migrate 1 --to 3").await;
     service.database.wait_for_session("wait_event = 'ClientWrite'").await;
     service.nodes[2].signal(Signal::STOP);
-    service.proxy.stall_large_results(false);
+    service.proxy.release();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -123,9 +123,9 @@ async fn lost_commits_and_lost_answers_double_no_deposit() {
     let epoch = async || service.database.number("SELECT max(epoch) FROM metasrv.regions").await;
     let before = epoch().await;
     for loss in [Loss::Answer, Loss::Delayed, Loss::Request].repeat(3) {
-        service.proxy.losses().push_back(loss);
+        service.proxy.lose_next(b"; COMMIT\0", loss);
         depositors.progress().await;
-        assert!(service.proxy.losses().is_empty());
+        assert!(!service.proxy.is_loss_pending());
     }
     assert_eq!(epoch().await, before, "the owner settles each outcome without a failover");
     depositors.finish(&service.database).await;
