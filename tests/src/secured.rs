@@ -1,12 +1,13 @@
 //! A cluster with certificates on both sides of every connection, etcd's included: those of `metactl cert dev`.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
+use metasrv_base::certificates::{Authority, CertificateSpec};
 use metasrv_proto::admin::GetStatusRequest;
 use metasrv_proto::admin::admin_client::AdminClient;
 use metasrv_tls::client::Connector;
-use metasrv_tls::{ClientTls, OwnCertificate, TlsFiles};
+use metasrv_tls::{ClientTls, Identity, OwnCertificate, TlsFiles};
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
@@ -143,6 +144,32 @@ impl Secured {
         files(&self.directory.path().join("certificates"), name)
     }
 
+    /// Signs a certificate with the cluster's authority, and replaces the files of its name.
+    pub fn sign(&self, spec: &CertificateSpec<'_>) {
+        let directory = self.directory().join("certificates");
+        let key = std::fs::read_to_string(directory.join("ca.key")).expect("the authority has a key");
+        let issued = Authority::from_key(&key).and_then(|it| it.issue(spec)).expect("a certificate");
+        for (ending, text) in [("key", issued.key), ("pem", issued.certificate)] {
+            let (beside, path) =
+                (directory.join("beside"), directory.join(format!("{}.{ending}", spec.name)));
+            std::fs::write(&beside, text).and_then(|()| std::fs::rename(beside, path)).expect("a file");
+        }
+    }
+
+    /// Signs a certificate for the sidecars of a keyspace, as `metactl cert issue` does, and returns their flags.
+    pub fn enrol_sidecars(&self, keyspace: &str) -> String {
+        let hosts = [Identity::sidecar_host(keyspace)];
+        let uris = [format!("spiffe://metasrv.example/metasrv/sidecar/0/{keyspace}")];
+        let (now, day) = (SystemTime::now(), Duration::from_secs(86_400));
+        self.sign(&CertificateSpec {
+            name: keyspace,
+            hosts: &hosts,
+            uris: &uris,
+            valid: now - day..now + 90 * day,
+        });
+        format!("--metasrv {} {}", self.addrs(), flags(self.directory(), "", keyspace).join(" "))
+    }
+
     /// Waits until somebody leads; says which replica, and its term.
     pub async fn leader(&self) -> (usize, u64) {
         let admin = ClientTls::new(self.files("admin")).expect("the certificates are there");
@@ -169,6 +196,15 @@ impl Secured {
             command.env("METACTL_TLS_CERTIFICATE", own.certificate).env("METACTL_TLS_KEY", own.key);
         }
         run(command).await
+    }
+
+    /// Runs a command of `metactl` as the operator.
+    ///
+    /// # Errors
+    /// Returns the output of `metactl` if the command exits with a code other than 0.
+    pub async fn command(&self, line: &str) -> Result<Run, String> {
+        let run = self.metactl("admin", line).await;
+        if run.code == 0 { Ok(run) } else { Err(format!("metactl {line}: {}{}", run.data, run.said)) }
     }
 
     /// A metric of a replica, with these labels as they stand there; 0 where it is not there yet.

@@ -1,7 +1,5 @@
 //! Sidecars that run the application `sidecar/app.py`, and the calls that it has logged.
 
-pub mod secured;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -25,6 +23,12 @@ pub const RECIPE: &str = include_str!("../../examples/sidecar/fencing.sql");
 /// Returns the time on the application's clock, in seconds.
 pub fn seconds() -> f64 {
     now().since(BootTime::ZERO).as_secs_f64()
+}
+
+/// Returns a free address for `--public-addr`, and the flag with it.
+pub fn public_addr() -> (String, String) {
+    let addr = format!("127.0.0.1:{}", free_port());
+    (addr.clone(), format!("--public-addr {addr}"))
 }
 
 /// Returns whether a process exists and is no zombie.

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use metasrv_base::certificates::{Authority, CertificateSpec};
+use metasrv_base::certificates::CertificateSpec;
 use metasrv_proto::admin::supervisor_client::SupervisorClient;
 use metasrv_proto::admin::{CertifyEndRequest, certify_end_request::How};
 use metasrv_proto::meta::{HeartbeatRequest, Peer, RequestHeader, Role};
@@ -24,15 +24,7 @@ fn expire(secured: &Secured, name: &str, uris: &[String]) {
 }
 
 pub fn sign(secured: &Secured, name: &str, uris: &[String], valid: std::ops::Range<SystemTime>) {
-    let directory = secured.directory().join("certificates");
-    let authority = Authority::from_key(&std::fs::read_to_string(directory.join("ca.key")).unwrap()).unwrap();
-    let wanted = CertificateSpec { name, hosts: &["127.0.0.1".to_owned()], uris, valid };
-    let issued = authority.issue(&wanted).unwrap();
-    for (ending, text) in [("key", issued.key), ("pem", issued.certificate)] {
-        let beside = directory.join("beside");
-        std::fs::write(&beside, text).unwrap();
-        std::fs::rename(beside, directory.join(format!("{name}.{ending}"))).unwrap();
-    }
+    secured.sign(&CertificateSpec { name, hosts: &["127.0.0.1".to_owned()], uris, valid });
 }
 
 fn client(files: TlsFiles) -> Option<ClientTls> {

@@ -21,8 +21,8 @@ use metasrv_tests::http::{get, post};
 use metasrv_tests::nginx::Nginx;
 use metasrv_tests::ports::free_port;
 use metasrv_tests::process::Process;
-use metasrv_tests::sidecar::secured::{SecuredSite, public_addr};
-use metasrv_tests::sidecar::{Apps, KEYSPACE, late_work, seconds};
+use metasrv_tests::secured::Secured;
+use metasrv_tests::sidecar::{Apps, KEYSPACE, late_work, public_addr, seconds};
 use metasrv_tests::wait::{PATIENCE, reach};
 use metasrv_tests::websocket::WebSocket;
 use rand::seq::IndexedRandom as _;
@@ -129,13 +129,13 @@ struct Servers {
     addrs: Arc<Mutex<Vec<String>>>,
     nginx: Option<Nginx>,
     apps: Apps,
-    site: SecuredSite,
+    site: Secured,
 }
 
 impl Servers {
     async fn start(scale: Scale, flags: &str, has_nginx: bool) -> Result<Servers, String> {
-        let site = SecuredSite::start().await?;
-        let apps = Apps::new(site.directory(), &format!("{} {flags}", site.enrol(KEYSPACE).await?));
+        let site = Secured::start_with(&["--initial-fencing=on"], 0).await;
+        let apps = Apps::new(site.directory(), &format!("{} {flags}", site.enrol_sidecars(KEYSPACE)));
         let servers = (0..=scale.nodes).map(|_| (None, format!("127.0.0.1:{}", free_port()))).collect();
         let mut this = Servers { servers, addrs: Arc::default(), nginx: None, apps, site };
         for at in 0..this.servers.len() - 1 {

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use metasrv_tests::binaries::target_directory;
 use metasrv_tests::manifests::tools::top;
 use metasrv_tests::process::Process;
-use metasrv_tests::sidecar::secured::{SecuredSite, public_addr};
-use metasrv_tests::sidecar::{Apps, Sidecar};
+use metasrv_tests::secured::Secured;
+use metasrv_tests::sidecar::{Apps, Sidecar, public_addr};
 use metasrv_tests::skip;
 use metasrv_tests::wait::eventually;
 use rustix::process::Signal;
@@ -17,7 +17,7 @@ use super::LONG;
 struct Pair {
     sidecars: Vec<Sidecar>,
     addrs: Vec<String>,
-    site: SecuredSite,
+    site: Secured,
 }
 
 fn python() -> PathBuf {
@@ -36,9 +36,8 @@ impl Pair {
         if skip::unless(python().exists().then_some(()).ok_or("run `make applications`".to_owned())) {
             return None;
         }
-        let site = SecuredSite::start().await.unwrap();
-        let mut apps =
-            Apps::new(site.directory(), &format!("{} --keyspace app", site.enrol("app").await.unwrap()));
+        let site = Secured::start_with(&["--initial-fencing=on"], 0).await;
+        let mut apps = Apps::new(site.directory(), &format!("{} --keyspace app", site.enrol_sidecars("app")));
         let (mut pair, [option, script]) =
             (Pair { sidecars: Vec::new(), addrs: Vec::new(), site }, shell(server));
         for (addr, public) in [public_addr(), public_addr()] {
