@@ -236,14 +236,6 @@ impl Cluster {
         &self.path
     }
 
-    /// Keeps the logs and the data after the cluster is dropped, and returns their directory.
-    pub fn keep_directory(&mut self) -> &Path {
-        if let Some(directory) = self.directory.take() {
-            self.path = directory.keep();
-        }
-        &self.path
-    }
-
     /// The addresses of all replicas.
     pub fn addrs(&self) -> Vec<String> {
         self.replicas.iter().map(Replica::addr).collect()

@@ -1,5 +1,9 @@
 //! Many nodes in one process, each with a connection and a stream of its own, keeping count of their leases as a
 //! datanode does: every region's lease counts from the send time of the heartbeat that renewed it.
+//!
+//! These nodes obey instructions, declare no capability, and list all regions in each heartbeat. The SDK does not send that form,
+//! so they check the leader independently of it. [`crate::load::node`] is the cheap model of the SDK, whose regions never change, and
+//! [`crate::workload::nodes`] runs the SDK itself.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};

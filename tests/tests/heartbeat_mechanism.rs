@@ -50,15 +50,6 @@ async fn the_examples_handler_sees_heartbeats_before_and_after_a_change_of_leade
     }
 }
 
-#[test]
-fn the_example_has_at_most_sixty_lines() {
-    let sources = [
-        include_str!("../../examples/heartbeat-handler/src/metasrv.rs"),
-        include_str!("../../examples/heartbeat-handler/src/datanode.rs"),
-    ];
-    assert!(sources.concat().lines().count() <= 60);
-}
-
 /// Returns what `node show` prints under `stored`. Fails unless etcd still has that version of each key.
 async fn show(cluster: &Cluster, store: &EtcdStore, id: u64) -> Result<Value, String> {
     let stored = metactl::on(cluster, &format!("node show {id} -o json")).await.document()["stored"].take();

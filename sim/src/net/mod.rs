@@ -195,11 +195,6 @@ impl Net {
         state.events.first_key_value().is_none_or(|((at, _), _)| *at > state.now + 10 * MILLI)
     }
 
-    /// Returns the number of pipes that exist. An open connection has two.
-    pub fn open_pipes(&self) -> usize {
-        self.locked().pipes.len()
-    }
-
     fn end(&self, which: impl Fn(&Pipe) -> bool, end: End) {
         let mut state = self.locked();
         let mut wakers = Vec::new();

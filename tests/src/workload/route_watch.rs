@@ -132,11 +132,6 @@ impl RouteWatch {
         &self.replicas[replica]
     }
 
-    /// When the faithful watcher of a replica saw a change.
-    pub fn seen_of_replica(&self, replica: usize, change: Change) -> Option<BootTime> {
-        look(&self.ledger).seen(self.frontends.len() + replica, change)
-    }
-
     /// Forgets what was committed so far: a round begins.
     pub fn begin_round(&self) {
         look(&self.ledger).commits.clear();
