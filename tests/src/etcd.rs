@@ -22,6 +22,10 @@ pub fn program() -> PathBuf {
 /// Flags that halve etcd's election timeout, so that even a split vote ends within a leader lease of 5 s.
 pub const QUICK_ELECTIONS: [&str; 2] = ["--heartbeat-interval=50", "--election-timeout=500"];
 
+/// Flags with which a single member elects itself in 0.1 s instead of 0.7 s. They lower the shortest lease TTL from 2 s to 1 s, but
+/// metasrv refuses a TTL below 2 s.
+const QUICK_START: [&str; 2] = ["--heartbeat-interval=20", "--election-timeout=100"];
+
 /// An election among members takes up to three seconds; a loaded machine takes longer to start them.
 const READY: Duration = Duration::from_secs(30);
 
@@ -134,10 +138,23 @@ impl Etcd {
             // its leader, for three seconds and more.
             "--pre-vote=true".to_owned(),
         ];
-        let arguments = arguments.iter().chain(&self.arguments);
+        let quick_start = QUICK_START.into_iter().filter(|_| self.starts_quickly());
+        let arguments = arguments.iter().chain(&self.arguments).map(String::as_str).chain(quick_start);
         let namespace = member.place.namespace.as_deref();
         let process = Process::start_in(namespace, &member.name, &program(), arguments, &self.directory);
         self.members[index].process = Some(process);
+    }
+
+    /// Returns whether to add [`QUICK_START`]. These cases keep etcd's own timing:
+    ///
+    /// - A release build, which measures etcd as a control.
+    /// - An etcd with further arguments, such as the one that `etcd_model` asks for a lease of 1 s.
+    /// - A restart, at which etcd extends each lease by the election timeout.
+    fn starts_quickly(&self) -> bool {
+        cfg!(debug_assertions)
+            && self.members.len() == 1
+            && self.arguments.is_empty()
+            && !self.data_directory(0).exists()
     }
 
     /// Returns the data directory of a member.

@@ -1,6 +1,7 @@
 //! `metactl` as a script runs it: its words, what it prints, and its exit code.
 
 use std::process::Stdio;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -12,6 +13,8 @@ use crate::wait::within;
 
 /// Nothing that is run to its end takes longer.
 const LONG: Duration = Duration::from_secs(30);
+
+static RUNS: AtomicU64 = AtomicU64::new(0);
 
 /// What one run came to.
 #[derive(Debug)]
@@ -51,8 +54,14 @@ impl Run {
     }
 }
 
+/// Returns the number of commands that this process has started with [`run`].
+pub(crate) fn runs() -> u64 {
+    RUNS.load(Relaxed)
+}
+
 /// Runs it to its end.
 pub async fn run(mut command: Command) -> Run {
+    RUNS.fetch_add(1, Relaxed);
     let output = within(LONG, "metactl ends", command.output()).await.expect("metactl runs");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let code =

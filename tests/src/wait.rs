@@ -6,8 +6,13 @@ use std::time::Duration;
 use metasrv_base::clock::SystemClock;
 use metasrv_core::time::{BootTime, Clock as _};
 
+use crate::metactl;
+
 /// Time between two looks at a condition.
 const POLL: Duration = Duration::from_millis(20);
+
+/// Longest time between two looks at a condition that starts `metactl`.
+const SLOWEST_POLL: Duration = Duration::from_millis(200);
 
 /// The present instant of the clock that all processes of this machine share.
 pub fn now() -> BootTime {
@@ -65,6 +70,7 @@ async fn poll<T, E: Display>(
 ) -> Result<T, String> {
     let started = now();
     loop {
+        let runs = metactl::runs();
         let why = match tokio::time::timeout(limit, condition()).await {
             Ok(Ok(value)) => return Ok(value),
             Ok(Err(why)) => why.to_string(),
@@ -74,6 +80,9 @@ async fn poll<T, E: Display>(
         if waited >= limit {
             return Err(format!("waited {waited:.1?} for this: {what}; still: {why}"));
         }
-        tokio::time::sleep(POLL).await;
+        // A debug build of `metactl` is costly to start, so such a wait backs off, and ends at most a fifth later. A release build
+        // keeps the short interval, because it measures times with these waits.
+        let backs_off = cfg!(debug_assertions) && metactl::runs() != runs;
+        tokio::time::sleep(if backs_off { (waited / 5).clamp(POLL, SLOWEST_POLL) } else { POLL }).await;
     }
 }
