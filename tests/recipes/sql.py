@@ -1,20 +1,26 @@
 """Runs the SQL recipes of docs/build/fencing.md against real servers.
 
-    pip install 'psycopg[binary]' pymysql
-    python tests/recipes/sql.py postgresql SOCKET_DIRECTORY
-    python tests/recipes/sql.py mariadb SOCKET
+    make test-sql-recipes
+    python tests/recipes/sql.py postgresql [SOCKET_DIRECTORY]    # needs requirements.txt
+    python tests/recipes/sql.py mariadb SOCKET                   # needs pymysql
 
-Start a scratch server first. The script connects over its Unix socket as `postgres` or `root`, and creates the database
-`fencing_recipe`, which must not exist. It drops that database at the end.
+Without a socket, the script starts a disposable PostgreSQL server in a temporary directory.
+Otherwise, start a scratch server first. The script connects over its Unix socket as `postgres` or `root`, and creates
+the database `fencing_recipe`, which must not exist. It drops that database at the end.
 """
 
 import argparse
 import contextlib
 import importlib
 import itertools
+import os
 import random
 import re
+import shutil
+import signal
+import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Iterator
@@ -26,6 +32,8 @@ PAGE = Path(__file__).parents[2] / "docs/build/fencing.md"
 DATABASE = "fencing_recipe"
 WRITERS = 16
 OPEN_LIMIT_SECONDS = 10
+# PostgreSQL refuses to run as root, so root runs it as `nobody`.
+NOBODY = 65534
 
 
 class Server:
@@ -134,12 +142,33 @@ def stalled_client(server: Server, region: int, *, receives_rows: bool) -> None:
     assert server.keys(region) == set()
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("kind", choices=["postgresql", "mariadb"])
-    parser.add_argument("socket")
-    arguments = parser.parse_args()
-    server = Server(arguments.kind, arguments.socket)
+@contextlib.contextmanager
+def disposable_postgres() -> Iterator[str]:
+    """Runs a PostgreSQL server that listens only on a Unix socket, and yields the socket's directory."""
+    initdb = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
+    if initdb is None:
+        sys.exit("error: PostgreSQL is not installed. Run: make postgres")
+    programs, user = Path(initdb).resolve().parent, NOBODY if os.geteuid() == 0 else None
+    with tempfile.TemporaryDirectory(prefix="postgres-") as directory:
+
+        def run(program: str, *arguments: str) -> None:
+            command = [str(programs / program), "-D", "data", *arguments]
+            subprocess.run(command, cwd=directory, user=user, group=user, stdout=subprocess.DEVNULL, check=True)
+
+        if user is not None:
+            os.chown(directory, user, user)
+        run("initdb", "-U", "postgres", "-A", "trust", "--locale=C", "--no-sync")
+        try:
+            run("pg_ctl", "start", "-l", "server.log", "-o", f"-c listen_addresses= -k '{directory}'")
+            yield directory
+        except BaseException:
+            print(Path(directory, "server.log").read_text(), file=sys.stderr)
+            raise
+        finally:
+            run("pg_ctl", "stop", "-m", "immediate")
+
+
+def check_recipe(server: Server) -> None:
     with server.connect(None) as admin:
         server.run(admin, f"CREATE DATABASE {DATABASE}")
         try:
@@ -154,6 +183,18 @@ def main() -> None:
             sys.exit(f"error: {error}")
         finally:
             server.run(admin, f"DROP DATABASE {DATABASE}")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("kind", choices=["postgresql", "mariadb"])
+    parser.add_argument("socket", nargs="?")
+    arguments = parser.parse_args()
+    if arguments.kind == "mariadb" and not arguments.socket:
+        parser.error("mariadb needs the socket of a scratch server")
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    with contextlib.nullcontext(arguments.socket) if arguments.socket else disposable_postgres() as socket:
+        check_recipe(Server(arguments.kind, socket))
     print(f"the recipe for {arguments.kind} holds")
 
 
