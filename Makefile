@@ -36,10 +36,10 @@ SKIP := sh tools/skip.sh
 include tools/proof.mk tools/upgrade.mk
 
 .PHONY: help build run check reference docs package crates dashboard-picture bench scale chaos mutants coverage \
-	test test-all test-deep quick-tests build-all contract-tests middle-tests last-tests \
-	other-tests sampled-interruptions simulations doc-tests deep-tools tools-tests \
-	test-manual test-install test-machines test-current-etcd test-export test-small-datanode test-compose test-kubernetes test-package \
-	lint lint-format lint-clippy lint-python lint-page lint-examples lint-workflows fmt fmt-page \
+	test test-gate test-all test-deep quick-tests build-gate check-tiers contract-tests cluster-tests gate-clusters \
+	deep-system build-system heavy-tests system-clusters deployment-tests sampled-interruptions simulations doc-tests deep-tools tools-tests \
+	test-manual test-sql-recipes test-install test-machines test-current-etcd test-export test-small-datanode test-compose test-kubernetes test-package \
+	lint lint-format lint-clippy lint-features lint-python lint-page lint-examples lint-workflows fmt fmt-page \
 	etcd current-etcd postgres chromium nginx curl lint-tools page-tools zookeeper deploy-tools helm s3 python-example applications languages promtool mdbook
 
 help:
@@ -51,12 +51,14 @@ help:
 	@echo '  make crates             run cargo package for every public crate'
 	@echo 'Test (tests/README.md)'
 	@echo '  make test               run the unit tests, six simulations and the core tests on a real etcd; needs no root'
-	@echo '  make test-all           run make test, the linters, all other tests, the unit mutations, the manual and Compose (root, Docker)'
-	@echo '  make test-deep          run the deep suites (root, Docker, git history); SUITE=proof, upgrade or tools runs one'
+	@echo '  make test-gate          run what .ci/run runs: make test, the linters, the contracts, the unit mutations and the tests of safety (root)'
+	@echo '  make test-all           run make test-gate, and then the deep suite system (root, Docker)'
+	@echo '  make test-deep          run the deep suites (root, Docker, git history); SUITE=system, proof, upgrade or tools runs one'
 	@echo '  make check P=control    run clippy and the tests of one crate; ARGS=failover selects tests by name;'
 	@echo '                          P=datanode-postgres needs make postgres'
 	@echo 'Parts of these, and other tests'
 	@echo '  make test-manual        run the commands of the README and the tutorials, and check the links of the site'
+	@echo '  make test-sql-recipes   run the SQL of docs/build/fencing.md on a disposable PostgreSQL server'
 	@echo '  make test-install       install the last commit from a git URL, as the README says (root, apt-get)'
 	@echo '  make test-machines      follow the how-to pages in containers, and upgrade a cluster of 0d3ef40 (root, Docker)'
 	@echo '  make test-compose       run deploy/compose and the examples in containers (Docker); ARGS="--tool docker-compose"'
@@ -100,31 +102,43 @@ run:
 	$(CARGO) programs
 	$(TARGET)/debug/metasrv playground $(ARGS)
 
-# The three tiers. .config/nextest.toml assigns the tests to them.
+# The tiers. .config/nextest.toml assigns the tests to them.
 test:
 	@$(PARTS) quick-tests
 
-# With this QUICK_TARGETS, `make test` takes its system tests from the program `system`, instead of compiling them again as `system_quick`.
-test-all: export QUICK_TARGETS = --workspace
-test-all: export PROFILE = debug
 test-all:
-	@$(PARTS) lint-format build-all lint-python lint-page lint-examples lint-workflows lint-clippy \
-		test contract-tests middle-tests last-tests
+	@$(PARTS) test-gate deep-system
 
-SUITES := proof upgrade tools
+# With this QUICK_TARGETS, `make test` takes its system tests from the program `system`, instead of compiling them again as `system_quick`.
+test-gate: export QUICK_TARGETS = --workspace
+test-gate:
+	@$(PARTS) lint-format build-gate lint-python lint-page lint-examples lint-workflows lint-clippy \
+		check-tiers test contract-tests cluster-tests doc-tests
+
+SUITES := system proof upgrade tools
 test-deep:
 	$(if $(filter-out $(SUITES),$(SUITE)),$(error SUITE is one of: $(SUITES)))
 	@$(PARTS) $(addprefix deep-,$(or $(SUITE),$(SUITES)))
+
+deep-system: export PROFILE = debug
+deep-system:
+	@$(PARTS) build-system lint-features heavy-tests deployment-tests
 
 quick-tests: etcd
 	@$(STAGE) build sh -c '$(CARGO) test --no-run $(QUICK_TARGETS) && $(CARGO) programs'
 	@$(STAGE) tests env $(TESTS) quick $(QUICK_TARGETS)
 
-# Downloads leave the processors idle, so they run beside the build.
-build-all: etcd
-	@$(STAGE) 'install tools' $(MAKE) current-etcd postgres python-example applications languages deploy-tools promtool chromium nginx curl s3 \
-			lint-tools page-tools mdbook & \
-		$(STAGE) build $(CARGO) build $(EVERYTHING); built=$$?; wait $$! && exit $$built
+# $(call build_with,TOOLS) builds everything. Downloads leave the processors idle, so the tools are installed meanwhile.
+build_with = $(STAGE) 'install tools' $(MAKE) $(1) & $(STAGE) build $(CARGO) build $(EVERYTHING); built=$$?; wait $$! && exit $$built
+
+build-gate: etcd
+	@$(call build_with,postgres s3 curl languages lint-tools page-tools)
+
+build-system: etcd
+	@$(call build_with,postgres s3 curl languages current-etcd python-example applications deploy-tools promtool chromium nginx mdbook)
+
+check-tiers:
+	@if $(CARGO) nextest --version >/dev/null 2>&1; then python3 tools/check-tiers.py; else $(SKIP) $@ 'it needs cargo-nextest'; fi
 
 contract-tests:
 	@$(TESTS) contracts --workspace
@@ -134,11 +148,20 @@ contract-tests:
 beside = nice -n 19 $(PARTS) $(2) >$(TARGET)/$@.log 2>&1 & \
 	$(PARTS) $(1); status=$$?; wait $$! || status=1; cat $(TARGET)/$@.log; exit $$status
 
-middle-tests:
-	@$(call beside,other-tests,sampled-interruptions)
+cluster-tests:
+	@$(call beside,gate-clusters,unit-mutations)
 
-last-tests:
-	@$(call beside,doc-tests test-manual test-current-etcd test-compose,simulations unit-mutations)
+heavy-tests:
+	@$(call beside,system-clusters,sampled-interruptions)
+
+deployment-tests:
+	@$(call beside,test-manual test-current-etcd test-compose,simulations)
+
+gate-clusters:
+	@$(TESTS) clusters --workspace
+
+system-clusters:
+	@$(TESTS) system --workspace
 
 sampled-interruptions:
 	@$(TESTS) interruptions --workspace
@@ -146,14 +169,11 @@ sampled-interruptions:
 simulations:
 	@$(TESTS) simulations --workspace
 
-other-tests:
-	@$(TESTS) rest --workspace
-
 doc-tests:
 	@$(TESTS) plain --workspace --doc
 
 deep-tools:
-	@$(PARTS) tools-tests test-machines test-install test-export test-small-datanode
+	@$(PARTS) tools-tests test-sql-recipes test-machines test-install test-export test-small-datanode
 
 tools-tests: etcd postgres chromium nginx s3
 	@$(STAGE) build $(CARGO) build $(EVERYTHING)
@@ -165,6 +185,11 @@ test-manual: etcd postgres curl docs applications
 	$(CARGO) build $(EVERYTHING)
 	python3 tests/manual/snippets.py
 	PATH="$$PATH:$(TARGET)/applications/bin" python3 tests/manual/tutorials.py
+
+# Runs the SQL of docs/build/fencing.md on a disposable PostgreSQL server.
+test-sql-recipes: postgres
+	@sh tools/install-python.sh $(TARGET)/sql-recipes tests/recipes/requirements.txt
+	$(TARGET)/sql-recipes/bin/python tests/recipes/sql.py postgresql
 
 test-install:
 	@if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null && [ -e .git ]; then python3 tests/manual/install.py; \
@@ -187,7 +212,7 @@ test-machines: etcd s3
 reference: export METASRV_BIN_DIR := $(TARGET)/debug
 reference:
 	$(CARGO) build $(EVERYTHING)
-	UPDATE_GOLDEN=1 $(CARGO) test --workspace --test system reference::
+	UPDATE_GOLDEN=1 $(CARGO) test --workspace --test system --test system_linked reference::
 
 docs: mdbook
 	PATH="$(TARGET)/mdbook/bin:$$PATH" python3 tools/build-docs.py $(TARGET)/docs
@@ -200,7 +225,7 @@ CURRENT_ETCD := $(TARGET)/current-etcd
 test-current-etcd: export METASRV_TEST_ETCD := $(CURRENT_ETCD)/usr/bin/etcd
 test-current-etcd:
 	@if sh tools/install-etcd.sh --current $(CURRENT_ETCD); then \
-		"$$METASRV_TEST_ETCD" --version | head -n1 && $(CARGO) programs && $(TESTS) current-etcd --workspace --test system; \
+		"$$METASRV_TEST_ETCD" --version | head -n1 && $(CARGO) programs && $(TESTS) current-etcd --workspace --test system --test system_linked; \
 	else $(SKIP) $@ 'no current etcd can be downloaded'; fi
 
 lint: lint-python lint-format lint-clippy
@@ -212,9 +237,14 @@ component = if $(CARGO) $(1) --version >/dev/null 2>&1; then set -x; $(CARGO) $(
 lint-format:
 	@$(call component,fmt,rustfmt,--all --check)
 
-# The second command covers the core as it is shipped, without the feature `mutations`.
+# The second command covers the core without the feature `mutations`, and the SDK with only its default features, as users compile them.
 lint-clippy:
-	@$(call component,clippy,clippy,--workspace --all-targets -- -D warnings && $(CARGO) clippy -p metasrv-core -- -D warnings)
+	@$(call component,clippy,clippy,--workspace --all-targets -- -D warnings && $(CARGO) clippy -p metasrv-core -p datanode -- -D warnings)
+
+# Each feature of the SDK must compile alone, because a user may select only that one.
+lint-features:
+	@$(call component,clippy,clippy,--version && for feature in metrics http process serde testing sidecar; do \
+		$(CARGO) clippy -p datanode --features $$feature -- -D warnings || exit; done)
 
 lint-workflows:
 	@if sh tools/install-conda.sh $(TARGET)/actionlint actionlint=1.7.12; then \
@@ -230,7 +260,7 @@ test-small-datanode: etcd postgres
 	sh tools/check-shipped.sh $(TARGET)/small/datanode
 	$(CARGO) programs
 	ln -sf ../debug/metasrv ../debug/metactl $(TARGET)/small
-	METASRV_BIN_DIR=$(TARGET)/small sh tools/run-tests.sh rest --workspace --test system sidecar::guarantees::
+	METASRV_BIN_DIR=$(TARGET)/small sh tools/run-tests.sh clusters --workspace --test system sidecar::guarantees::
 
 LINT_PYTHON := $(TARGET)/lint-tools/bin/python tools/lint-python.py
 lint-python: lint-tools
@@ -307,7 +337,7 @@ test-package: package
 # In one call: none is published, so each finds the others only among those that are packaged with it.
 crates:
 	$(CARGO) package --locked $(addprefix -p metasrv-,proto core client tls trace settings base store leader control report console server playground ctl) \
-		-p datanode -p datanode-object -p datanode-postgres -p datanode-reference -p metasrv $(ARGS)
+		-p datanode -p datanode-object -p datanode-postgres -p datanode-sidecar -p datanode-reference -p metasrv $(ARGS)
 
 # Ends with the number of mutants that no test noticed: target/mutants.out/missed.txt lists them.
 mutants:

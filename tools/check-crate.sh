@@ -14,14 +14,14 @@ packages=$(printf '%s\n' "$metadata" | grep -o '"name":"[^"]*","version"' | cut 
 
 fail() {
     echo "error: $1" >&2
-    echo "P is one of: $(echo "$packages" | sed -E '/^metasrv-(tests|bench|chaos|features)$/d; s/^metasrv-//' | sort | xargs)" | fold -s -w 100 >&2
+    echo "P is one of: $(echo "$packages" | sed -E '/^metasrv-(tests|linked-tests|bench|chaos|features)$/d; s/^metasrv-//' | sort | xargs)" | fold -s -w 100 >&2
     exit 2
 }
 
 [ -n "$crate" ] || fail 'no crate is named. Example: make check P=control'
 shift
 package=$(echo "$packages" | grep -Fx -e "$crate" -e "metasrv-$crate") || fail "there is no crate '$crate' in this workspace"
-case $package in metasrv-tests | metasrv-bench | metasrv-chaos) fail "the tests of $package start clusters: see tests/README.md" ;; esac
+case $package in metasrv-tests | metasrv-linked-tests | metasrv-bench | metasrv-chaos) fail "the tests of $package start clusters: see tests/README.md" ;; esac
 
 # With metasrv-features, the dependencies have the features of `make test`, so Cargo reuses them.
 set -x

@@ -7,7 +7,6 @@
 # SELECTION is one of:
 #
 #   a profile of .config/nextest.toml   the tests of its default-filter
-#   rest                                every test that is not in `quick`, `contracts`, `interruptions`, `simulations`, `planted` or `tools`
 #   plain                               whatever the arguments select, always with `cargo test`: for doc tests
 #
 # NEXTEST=no uses `cargo test` although nextest is installed.
@@ -56,14 +55,10 @@ filter_of() {
 }
 if [ "$selection" = --targets ]; then
     list_of() { filter_of quick | grep -o "$1(/^([^)]*" | head -n1 | sed "s/.*(/|/; s/|/ $2 /g"; }
-    echo "--workspace$(list_of package --exclude) --lib$(list_of binary --test) --test system_quick"
+    echo "--workspace$(list_of package --exclude) --lib$(list_of binary --test) --test system_quick --test system_linked"
     exit
-elif [ "$selection" = rest ]; then
-    filter="not ($(filter_of quick))"
-    for profile in contracts interruptions simulations planted tools; do filter="$filter and not ($(filter_of $profile))"; done
-else
-    filter=$(filter_of "$selection")
-fi || exit
+fi
+filter=$(filter_of "$selection") || exit
 
 if [ "${NEXTEST:-}" = no ] || ! "$cargo" nextest --version >/dev/null 2>&1; then
     echo 'note the tests ran without cargo-nextest, which runs more of them at a time' | record

@@ -5,7 +5,8 @@
 #
 #   tools/test-mixed.sh DIRECTORY GROUP...
 #
-# DIRECTORY is what tools/build-base.sh made. A group is a file of tests/tests/. MIXED_JOBS sets the number of concurrent tests.
+# DIRECTORY is what tools/build-base.sh made. A group is a file of tests/tests/ or tests/linked/tests/.
+# MIXED_JOBS sets the number of concurrent tests.
 set -eu
 
 directory=$(cd "${1:?the directory of tools/build-base.sh}" && pwd)
@@ -14,21 +15,22 @@ shift
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-system=$("${CARGO:-cargo}" test --workspace --test system --no-run --message-format=json |
-    sed -n 's/.*"name":"system".*"executable":"\([^"]*\)".*/\1/p')
-[ -n "$system" ] || { echo 'error: the system tests do not build' >&2; exit 1; }
-export METASRV_OTHER_BIN_DIR="$directory/debug" METASRV_OTHER_SOURCE="$directory/source" system work
+"${CARGO:-cargo}" test --workspace --test system --test system_linked --no-run --message-format=json-render-diagnostics >"$work/built"
+for program in system system_linked; do
+    ln -s "$(sed -n 's/.*"name":"'$program'".*"executable":"\([^"]*\)".*/\1/p' "$work/built")" "$work/$program"
+done
+export METASRV_OTHER_BIN_DIR="$directory/debug" METASRV_OTHER_SOURCE="$directory/source" work
 orders='this-first other-first'
 # Cargo runs the tests in this directory too.
 cd tests
 
-# Runs the test $2 in the order $1, and appends "OUTCOME ORDER TEST SECONDS" to the results.
+# Runs the test $2 of the program $3 in the order $1, and appends "OUTCOME ORDER TEST SECONDS" to the results.
 # shellcheck disable=SC2016 # the inner shell expands the variables
 run_one='
     if [ "$1" = other-first ]; then export METASRV_OTHER_FIRST=1; else unset METASRV_OTHER_FIRST; fi
     export TEST_NEEDS_NEWER="$work/$1-$2.skipped"
     log=$work/$1-$2.log started=$(date +%s) outcome=passed
-    if ! timeout --foreground 300 "$system" --exact "$2" >"$log" 2>&1 || ! grep -q "^test result: ok. 1 passed" "$log"; then
+    if ! timeout --foreground 300 "$work/$3" --exact "$2" >"$log" 2>&1 || ! grep -q "^test result: ok. 1 passed" "$log"; then
         outcome=FAILED
         cat "$log"
     elif [ -s "$TEST_NEEDS_NEWER" ]; then
@@ -37,11 +39,13 @@ run_one='
     echo "$outcome $1 $2 $(($(date +%s) - started))s" | tee -a "$work/results"'
 
 : >"$work/results"
-"$system" --list --format terse >"$work/tests"
+for program in system system_linked; do
+    "$work/$program" --list --format terse | sed -n "s/: test\$/ $program/p"
+done >"$work/tests"
 # The tests mostly wait for leases and elections, so six of them fit on two cores.
 for group; do
-    for order in $orders; do sed -n "s/^\($group::.*\): test\$/$order \1/p" "$work/tests"; done
-done | xargs -r -n 2 -P "${MIXED_JOBS:-6}" sh -c "$run_one" sh
+    for order in $orders; do sed -n "s/^$group::/$order &/p" "$work/tests"; done
+done | xargs -r -n 3 -P "${MIXED_JOBS:-6}" sh -c "$run_one" sh
 
 wrong=$(
     grep '^FAILED' "$work/results" || true

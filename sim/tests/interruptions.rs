@@ -1,6 +1,6 @@
 //! Runs the interruption test on both shipped storages. Each failure is printed with the command that repeats it.
 //!
-//! The module `sampled` runs every seventh case. `TEST_INTERRUPT_EVERY` sets another distance.
+//! The module `sampled` runs every 21st case. `TEST_INTERRUPT_EVERY` sets another distance.
 //! `make interruptions` runs all cases.
 
 // A test fails by panicking.
@@ -41,7 +41,7 @@ mod sampled {
 
     /// Returns the distance between two sampled cases.
     fn every() -> String {
-        std::env::var("TEST_INTERRUPT_EVERY").unwrap_or_else(|_| "7".to_owned())
+        std::env::var("TEST_INTERRUPT_EVERY").unwrap_or_else(|_| "21".to_owned())
     }
 
     #[test]

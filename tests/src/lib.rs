@@ -16,6 +16,7 @@ pub mod datanode;
 pub mod etcd;
 pub mod figures;
 pub mod fleet;
+pub mod generated;
 pub mod http;
 pub mod load;
 pub mod lossy;

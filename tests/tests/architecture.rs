@@ -154,8 +154,9 @@ const SERVER_CRATES: [(&str, &str); 10] = [
 
 /// The crates outside the server, and the workspace crates that each may use. The prefix `metasrv-` is omitted.
 ///
-/// The simulation and the system tests do not use `metasrv`, so an edit in a command-line crate does not recompile them.
-const OTHER_CRATES: [(&str, &str); 22] = [
+/// The simulation does not use `metasrv`, so an edit in a command-line crate does not recompile it. The system tests use neither
+/// the leader, the console nor the sidecar, not even through another crate. Those that must are in `metasrv-linked-tests`.
+const OTHER_CRATES: [(&str, &str); 24] = [
     ("metasrv-proto", ""),
     ("metasrv-core", ""),
     ("metasrv-tls", ""),
@@ -165,12 +166,17 @@ const OTHER_CRATES: [(&str, &str); 22] = [
     ("datanode", "proto core client trace settings"),
     ("datanode-postgres", "tls datanode"),
     ("datanode-object", "proto core datanode"),
-    ("datanode-reference", "proto core client tls trace settings datanode datanode-object"),
+    ("datanode-sidecar", "proto core client datanode"),
+    ("datanode-reference", "proto core client tls trace settings datanode datanode-object datanode-sidecar"),
     ("metasrv-fakes", "proto"),
     ("metasrv-features", "core leader metasrv datanode datanode-reference bench chaos proof sim"),
     (
         "metasrv-tests",
-        "proto core client tls settings base store leader console report datanode datanode-object datanode-postgres sim",
+        "proto core client tls settings base store report datanode datanode-object datanode-postgres",
+    ),
+    (
+        "metasrv-linked-tests",
+        "tests proto core client tls base store leader console sim metasrv datanode datanode-object datanode-postgres",
     ),
     ("metasrv-sim", "proto core client tls base store server datanode datanode-object datanode-reference"),
     (
@@ -236,7 +242,7 @@ fn features(selection: &str) -> BTreeSet<String> {
 fn the_quick_tier_builds_a_part_of_the_whole() {
     assert_eq!(
         lines(r"sed -n 's/^mod \(.*\);/\1/p' tests/tests/system_quick.rs"),
-        lines(r"grep -m1 'binary(/^system/)' .config/nextest.toml | sed 's/.*(//; s/).*//' | tr '|' '\n'"),
+        lines(r"grep -m1 -F 'binary(/^system(_quick)?$/)' .config/nextest.toml | sed 's/.*(//; s/).*//' | tr '|' '\n'"),
     );
     let quick = "$(sh tools/run-tests.sh --targets | sed 's/ --lib.*//')";
     // `cargo tree` prints a build dependency only once if a test uses it too, so the second comparison leaves those out.

@@ -6,7 +6,6 @@ mod datanode;
 mod election;
 mod failover;
 mod fencing;
-mod handover;
 mod keyspaces;
 mod regions;
 mod routes;

@@ -2,7 +2,7 @@
 //! etcd's faults.
 //!
 //! All members share one state, because etcd is linearizable. They differ only in whether they can reach the
-//! others. `tests/tests/store_contract.rs` runs the same checks against this model and a real etcd.
+//! others. `tests/linked/tests/store_contract.rs` runs the same checks against this model and a real etcd.
 
 mod election;
 mod kv;

@@ -8,7 +8,7 @@
 //!
 //! All three have etcd's semantics. Each successful transaction gets one revision, and each record has a
 //! create and a mod revision. A transaction compares revisions first, then applies all its changes or none.
-//! The same contract tests run against all three (`tests/tests/store_contract.rs`).
+//! The same contract tests run against all three (`tests/linked/tests/store_contract.rs`).
 
 pub mod embedded;
 mod evaluation;

@@ -7,7 +7,7 @@ use crate::report::matrix::table_of_page;
 /// What the page says of words. The table and the machine go above it, and change with each run.
 const DEFINITIONS: &str = "\
 *Gap* is the time between two accepted heartbeats of a datanode: 1,000 without a fault. *Serving* runs from the fault to the next leader's first
-response. tests/README.md describes each fault and column.
+response. `mod.rs` and `summary.rs` in tests/chaos/src/leader describe each fault and column.
 ";
 
 /// The page of a run, with the rows of the page before it that this run has nothing to say about.

@@ -7,7 +7,7 @@ use crate::report::matrix::table_of_page;
 /// What the page says of words. The table and the machine go above it, and change with each run.
 const DEFINITIONS: &str = "\
 *Gap* is the longest time between two acknowledged puts to a region, including the writer's own pace.
-tests/README.md describes each fault and column.
+`mod.rs` and `summary.rs` in tests/chaos/src/region describe each fault and column.
 ";
 
 /// The page of a run, with the rows of the page before it that this run has nothing to say about.

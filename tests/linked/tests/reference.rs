@@ -1,8 +1,7 @@
 //! Generates the routes and actions of `docs/reference/console-api.md` from the lists against which the console checks requests.
 
 use metasrv_console::catalog::{ACTION_FIELDS, ACTIONS, Endpoint, Parameter, READ_ROUTES};
-
-use super::{check_generated, table};
+use metasrv_tests::generated::{check_generated, table};
 
 const PAGE: &str = "docs/reference/console-api.md";
 
