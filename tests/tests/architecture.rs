@@ -242,7 +242,9 @@ fn features(selection: &str) -> BTreeSet<String> {
 fn the_quick_tier_builds_a_part_of_the_whole() {
     assert_eq!(
         lines(r"sed -n 's/^mod \(.*\);/\1/p' tests/tests/system_quick.rs"),
-        lines(r"grep -m1 -F 'binary(/^system(_quick)?$/)' .config/nextest.toml | sed 's/.*(//; s/).*//' | tr '|' '\n'"),
+        lines(
+            r"grep -m1 -F 'binary(/^system(_quick)?$/)' .config/nextest.toml | sed 's/.*(//; s/).*//' | tr '|' '\n'"
+        ),
     );
     let quick = "$(sh tools/run-tests.sh --targets | sed 's/ --lib.*//')";
     // `cargo tree` prints a build dependency only once if a test uses it too, so the second comparison leaves those out.
