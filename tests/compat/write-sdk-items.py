@@ -4,8 +4,9 @@
     write-sdk-items.py DIRECTORY_OF_RUSTDOC_JSON [CRATE...] [--earlier ITEMS_RS...] >items.rs
 
 It covers the crates of `SDK`, `metasrv::embed`, everything that they re-export, and each further CRATE. It omits each
-statement that the module of an earlier release has too. The module is compiled and never run. tests/README.md describes
-how to make the JSON files. The script fails on any construct that it does not know, so no item is left out silently.
+statement that the module of an earlier release has too. The module is compiled and never run. README.md in this folder
+describes how to make the JSON files. The script fails on any construct that it does not know, so no item is left out
+silently.
 """
 
 import argparse

@@ -1,5 +1,5 @@
 //! What the released version has stored opens with today's programs: an etcd in the middle of its work, a snapshot, an embedded store, the
-//! directories of datanodes, a bucket and a PostgreSQL database. `tests/README.md` says who wrote it.
+//! directories of datanodes, a bucket and a PostgreSQL database. `tests/compat/README.md` says who wrote it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

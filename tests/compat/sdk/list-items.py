@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Prints every public item of the SDK crates, one a line: what kind it is, its path, its type.
 
-    list-items.py DIRECTORY_OF_RUSTDOC_JSON >items.txt        (tests/README.md says how those files are made)
+    list-items.py DIRECTORY_OF_RUSTDOC_JSON >items.txt        (tests/compat/README.md says how those files are made)
 """
 
 import json

@@ -4,7 +4,7 @@
 //! where a region is read-only while it need not be, or moves; where an admin call fails; where an acknowledged put is
 //! lost. What is done is in `tests/src/upgrade/run.rs`.
 //!
-//! With `--keep` it has the released programs write what `tests/compat` keeps of them: `tests/README.md`.
+//! With `--keep` it has the released programs write what `tests/compat` keeps of them: `tests/compat/README.md`.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
