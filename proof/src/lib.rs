@@ -13,6 +13,7 @@ pub mod election;
 pub mod exemptions;
 pub mod fencing;
 pub mod followers;
+pub mod long_leases;
 pub mod migration;
 pub mod model;
 pub mod mutation;

@@ -10,6 +10,7 @@ use crate::election::{self, Elections};
 use crate::exemptions::{self, Exemptions};
 use crate::fencing::{self, Fencing, Reads};
 use crate::followers::{self, Followers};
+use crate::long_leases::{self, LongLeases};
 use crate::migration::{self, Migrations};
 use crate::overload::{self, Overloads};
 use crate::ranges::{self, Ranges};
@@ -61,6 +62,8 @@ pub enum Within {
     Exemptions(exemptions::Bounds),
     /// Leadership under overload.
     Overload(overload::Bounds),
+    /// Leases that change their length.
+    LongLeases(long_leases::Bounds),
 }
 
 const NOTHING: Happens = Happens { deaths: false, stops: false, resigns: false, late_requests: false };
@@ -223,11 +226,15 @@ pub const EXEMPTED: Scope =
 pub const OVERLOADED: Scope =
     Scope { name: "overloaded", most: None, within: Within::Overload(overload::Bounds { ticks: 20 }) };
 
+/// Leases are lengthened and shortened, while the leader changes and an older snapshot is restored.
+pub const LENGTHENED: Scope =
+    Scope { name: "lengthened", most: None, within: Within::LongLeases(long_leases::Bounds { terms: 4 }) };
+
 /// The scopes that `make model` searches without a mutation.
-pub const SCOPES: [Scope; 33] = [
+pub const SCOPES: [Scope; 34] = [
     TERMS, MOVES, RESIGNS, RESTARTS, DEATHS, HEIRS, STOPS, LATE, DEPOSED, OVERTAKEN, LEAVES, UNPROVED,
     RIVALS, MIGRATES, HANDED, SETS, LANE, FENCING, FOLLOWED, LEASED, SETTLED, COMPARED, SPLITS, MERGES,
-    PARTED, JOINED, TAILED, CHURNED, REPLICATED, REWOUND, COPIED, EXEMPTED, OVERLOADED,
+    PARTED, JOINED, TAILED, CHURNED, REPLICATED, REWOUND, COPIED, EXEMPTED, OVERLOADED, LENGTHENED,
 ];
 
 /// A deliberate bug that a search must detect.
@@ -307,6 +314,12 @@ impl Mutation {
             Mutation::WithoutSafeguard(Safeguard::SlowStopIsNotUndone | Safeguard::SlowStopOutlastsLease) => {
                 MIGRATES
             }
+            Mutation::WithoutSafeguard(
+                Safeguard::LongLeaseIsRecordedFirst
+                | Safeguard::LongLeaseIsWaitedFor
+                | Safeguard::LoweringCountsAtOnce
+                | Safeguard::UnrecordedLeasesAreLong,
+            ) => LENGTHENED,
             Mutation::WithoutSafeguard(_) => EXEMPTED,
             Mutation::With(slip) => scope_of_slip(slip),
         }
@@ -418,6 +431,7 @@ fn scope_of_slip(slip: Slip) -> Scope {
         | Slip::CopyKeepsId
         | Slip::CatchUpAddsOne => COPIED,
         Slip::ExemptionIsIgnored | Slip::ExemptionIsNotStored | Slip::EndingExemptionAdmits => EXEMPTED,
+        Slip::WaitsForSetting | Slip::ResignationLowersRecord | Slip::GrantsAfterOlderRestore => LENGTHENED,
     }
 }
 
@@ -440,5 +454,6 @@ fn search_in(scope: Scope, without: Option<Rule>, slip: Option<Slip>, effort: Ef
         Within::Copies(bounds) => search(Copies { bounds, slip }, without, effort),
         Within::Exemptions(bounds) => search(Exemptions { bounds, slip }, without, effort),
         Within::Overload(bounds) => search(Overloads { bounds, slip }, without, effort),
+        Within::LongLeases(bounds) => search(LongLeases { bounds, slip }, without, effort),
     }
 }

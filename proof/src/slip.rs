@@ -123,4 +123,7 @@ slips! {
     ExemptionIsIgnored = "a leader applies fencing mode to an exempt storage",
     ExemptionIsNotStored = "a leader keeps an exemption only in its memory",
     EndingExemptionAdmits = "a leader admits a datanode that does not fence while it ends the storage's exemption",
+    WaitsForSetting = "a leader waits only for the configured length of its own leases",
+    ResignationLowersRecord = "a resignation writes the configured length of leases to the term's record",
+    GrantsAfterOlderRestore = "a leader grants at once after a restore that has waited only for the configured lease",
 }

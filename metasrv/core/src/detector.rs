@@ -11,7 +11,7 @@
 //! | silence in the current term | health |
 //! | --- | --- |
 //! | normal for the node's heartbeat intervals | [`Health::Alive`] |
-//! | improbable (phi ≥ 8) | [`Health::Suspect`] |
+//! | improbable (phi ≥ 8), or 5 s more than the interval | [`Health::Suspect`] |
 //! | mildly improbable, after the heartbeat stream closed | [`Health::Suspect`] |
 //! | no UDP renewals, and no reply to a probe on the stream ([`crate::udp_renewal`]) | [`Health::Suspect`] |
 //! | one full lease | [`Health::Lost`] |
@@ -53,6 +53,9 @@ const MIN_DEVIATION_RATIO: f64 = 0.25;
 /// short the heartbeat interval is.
 const MIN_DEVIATION_SECS: f64 = 0.1;
 
+/// Delay of a heartbeat at which a node is suspect, however long and irregular its intervals are.
+const MAX_DELAY: Duration = Duration::from_secs(5);
+
 /// A heartbeat is overdue once it is late by its interval divided by this number.
 const OVERDUE_DIVISOR: u32 = 8;
 
@@ -91,6 +94,20 @@ impl SilenceClock {
     pub fn new(lease: Duration, bound: Duration, now: BootTime) -> SilenceClock {
         let listened = carried(Rule::SilenceOfThisTerm, Duration::ZERO, || lease);
         SilenceClock { lease, bound, began: now, last_tick: now, elapsed: listened, behind_since: None }
+    }
+
+    /// Sets the length of the longest lease that a node may have. Such a node sends heartbeats less often.
+    #[doc(hidden)]
+    pub fn set_lease(&mut self, lease: Duration) {
+        if Safeguard::SilenceFollowsLease.is_enabled() {
+            self.lease = lease;
+        }
+    }
+
+    /// Returns the silence after which a node is lost.
+    #[doc(hidden)]
+    pub fn lease(&self) -> Duration {
+        self.lease
     }
 
     /// Records a tick of the control loop. Returns the stall if the tick came too late.
@@ -272,7 +289,8 @@ impl Heartbeats {
         let phi = if is_punctual { 0.0 } else { self.phi(listening, now) };
         let is_unanswered =
             self.udp_timer.is_some_and(|lane| lane.due(listening.elapsed(now)) == SilenceAction::Suspicion);
-        let phi = if is_unanswered { phi.max(SUSPECT_PHI) } else { phi };
+        let is_late = self.stream_silence(listening, now) >= self.interval.saturating_add(MAX_DELAY);
+        let phi = if is_unanswered || is_late { phi.max(SUSPECT_PHI) } else { phi };
         if phi >= SUSPECT_PHI { Health::Suspect { phi } } else { Health::Alive }
     }
 

@@ -161,6 +161,10 @@ rules! {
         HandOverIsTriedOnce = "a leader does not hand over if its predecessor was overloaded too",
         SlowStopIsNotUndone = "a migration is not rolled back after its source has replied that it is still stopping",
         SlowStopOutlastsLease = "a migration waits beyond the lease while its source replies that it is still stopping",
+        LongLeaseIsRecordedFirst = "a leader grants a longer lease only after its term's record has that length",
+        LongLeaseIsWaitedFor = "a leader's waits and its term's record keep a longer length until the last such lease has expired",
+        LoweringCountsAtOnce = "a leader grants no longer lease while a write that lowers its term's record may take effect",
+        UnrecordedLeasesAreLong = "if the records of earlier terms may be lost, the wait covers the longest possible lease",
     }
     /// Rules whose removal the simulator detects.
     SIMULATION {
@@ -175,6 +179,7 @@ rules! {
         BacklogIsNoSilence = "time during which the leader is behind its input does not count as a datanode's silence",
         ProgressIsProof = "a replica that works through a backlog keeps its election lease, although its self-checks are late",
         RelistWaitsForCalm = "a leader that steps down in an overload lists the store only after the overload",
+        LagLengthensLeases = "a leader that is far behind its input grants longer leases",
     }
     /// Rules whose removal ordinary tests detect.
     TESTS {
@@ -208,6 +213,10 @@ rules! {
         ReturnRevokesStrikes = "a process that was declared lost, and is alive, gives no region a strike",
         ReturnsProlongPause = "after a stall of the leader, failovers wait while absent datanodes are returning",
         PredecessorDrains = "the successor of an overloaded leader does not count silence while datanodes may still wait for that leader",
+        SilenceFollowsLease = "a datanode is lost only after it has been silent for the longest lease that it may have",
+        LongLeasesAreInherited = "a new leader begins with long leases if its predecessor had them",
+        LostTermsHoldGrants = "a leader grants nothing while leases may be valid that the store does not record",
+        LongLeaseIsRemembered = "a replica that has seen long leases notices a store that no longer records them",
     }
     /// Rules that the interruption test checks on a real storage.
     INTERRUPTIONS {

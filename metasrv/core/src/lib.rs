@@ -34,6 +34,8 @@ pub mod keyspace;
 #[doc(hidden)]
 pub mod lane_pace;
 pub mod lease;
+#[doc(hidden)]
+pub mod lease_length;
 pub mod node_regions;
 pub mod older_leases;
 pub mod opening;

@@ -5,15 +5,19 @@
 //! time that any unsettled earlier term requires, counted from its own read-back (`MoveWaitsForTerms`).
 //! Renewing the lease of the process that already holds a region needs no wait.
 //!
+//! A store that was rolled back lacks records, or has one from before its leases [were lengthened](crate::lease_length).
+//! The wait is then [`unrecorded_wait`]. The routes are outdated too, so even a renewal must wait.
+//!
 //! A term that was reserved but never led ([`crate::out_of_space`]) has a record too, and counts like any
 //! other term. That can only lengthen the wait. `out_of_space/tests.rs` checks the waits against random
 //! histories of terms.
 
 use std::time::Duration;
 
-use crate::guard::Rule;
 use crate::guard::switch::carried;
+use crate::guard::{Rule, Safeguard};
 use crate::id::Term;
+use crate::lease_length;
 use crate::timing::{self, Timing};
 
 /// The timing and the outcome of one leader term, as stored in the term's record.
@@ -23,7 +27,7 @@ pub struct TermNumbers {
     pub term: Term,
     /// TTL of the election lease of the term's leader.
     pub election_ttl: Duration,
-    /// Length of the region leases granted in this term.
+    /// Maximum length of the term's region leases that may be valid.
     pub region_lease: Duration,
     /// Whether the term's leader resigned after it had stopped granting leases.
     pub end: TermEnd,
@@ -44,7 +48,7 @@ pub enum TermEnd {
 /// Returns how long the leader of the term after `last` must wait for earlier leases to expire.
 ///
 /// `records` describes the earlier terms, in any order. A term without a record, other than term 0, is
-/// assumed to have used the timing `own` and to have ended without a resignation.
+/// assumed to have granted the longest leases that the timing `own` allows, and to have ended without a resignation.
 pub fn takeover_wait(records: &[TermNumbers], last: Term, own: &Timing) -> Duration {
     let settled_below = records.iter().map(|record| record.settled_below).max().unwrap_or_default();
     let unsettled = records.iter().filter(|record| record.term >= settled_below && record.term <= last);
@@ -63,7 +67,17 @@ pub fn takeover_wait(records: &[TermNumbers], last: Term, own: &Timing) -> Durat
         });
     }
     let expected = last.0.saturating_add(1).saturating_sub(settled_below.0.max(1));
-    if count < expected { wait.max(own.takeover_wait()) } else { wait }
+    if count < expected { wait.max(unrecorded_wait(own.election_ttl, own.region_lease)) } else { wait }
+}
+
+/// Returns for how long the leases of a leader with these settings may stay valid, if its record cannot be trusted.
+#[doc(hidden)]
+pub fn unrecorded_wait(election_ttl: Duration, region_lease: Duration) -> Duration {
+    let is_long = Safeguard::UnrecordedLeasesAreLong.is_enabled();
+    timing::takeover_wait(
+        election_ttl,
+        if is_long { lease_length::longest(region_lease) } else { region_lease },
+    )
 }
 
 #[cfg(test)]
@@ -118,8 +132,8 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_record_is_taken_for_one_that_did_not_resign() {
-        assert_eq!(wait(&[], 1), Timing::default().takeover_wait());
-        assert_eq!(wait(&[record(2, TermEnd::Resigned)], 2), Timing::default().takeover_wait());
+    fn a_missing_record_is_taken_for_one_with_long_leases_that_did_not_resign() {
+        assert_eq!(wait(&[], 1), timing::takeover_wait(L, 4 * L));
+        assert_eq!(wait(&[record(2, TermEnd::Resigned)], 2), timing::takeover_wait(L, 4 * L));
     }
 }

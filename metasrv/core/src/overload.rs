@@ -5,7 +5,7 @@
 //! | lag | consequence |
 //! | --- | --- |
 //! | at least [`BEHIND`] | The silence of datanodes does not count. A standby does not vote |
-//! | the same for 0.4 s | The leader *sheds*: it drops routine work, and lengthens the heartbeat interval |
+//! | the same for 0.4 s | The leader *sheds*: it drops routine work, and [lengthens](crate::pacing) the heartbeat interval and the leases |
 //! | at least [`FAR_BEHIND`] | The leader admits only a few new streams at a time |
 //! | the same for 5 s | The leader hands over if the next standby is prompt, unless that has been tried ([`Relief`]) |
 //!
@@ -89,7 +89,7 @@ impl Lag {
     }
 
     /// Starts or prolongs shedding.
-    fn shed(&mut self, now: BootTime) {
+    pub fn shed(&mut self, now: BootTime) {
         if !std::mem::replace(&mut self.is_shedding, Safeguard::BacklogSlowsPace.is_enabled()) {
             let is_relapse = self.shed_until.is_some_and(|ended| now.since(ended) < RELAPSE_TIME);
             self.hold = if is_relapse { self.hold.saturating_mul(2).min(HOLDS.1) } else { HOLDS.0 };

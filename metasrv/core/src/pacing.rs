@@ -1,4 +1,4 @@
-//! Scales the heartbeat interval with the number of nodes.
+//! Scales the heartbeat interval and the region lease with the number of nodes.
 //!
 //! Up to `full_rate_nodes`, every node uses the configured interval. Beyond that the interval grows in
 //! proportion, so that the leader never handles more heartbeats per second than it was sized for. The
@@ -6,12 +6,16 @@
 //! without crossing the step again, so one node that joins and leaves changes nothing.
 //!
 //! The interval is capped at two fifths of a region lease, so that one of the two heartbeats within a lease
-//! may be late. A larger fleet needs a longer lease, or a second installation.
+//! may be late. If the fleet needs a longer interval, the [lease grows](crate::lease_length) in multiples of its setting.
 //!
-//! A leader that [sheds](crate::overload) is evidently too small for its fleet, and counts as sized for 25 nodes.
+//! A leader that [sheds](crate::overload) is evidently too small for its fleet, and counts as sized for 25 nodes. If it
+//! is far behind, it wants the longest lease for a fleet of any size.
 
 use std::time::Duration;
 
+use crate::guard::Safeguard;
+use crate::lease_length::{self, MAX_FACTOR};
+use crate::overload::FAR_BEHIND;
 use crate::suspicion::BASE_SILENCE_TIMEOUT;
 use crate::timing::Timing;
 
@@ -26,6 +30,9 @@ const SHEDDING_FULL_RATE_NODES: usize = 25;
 
 /// Number of nodes from which their queries of the standbys, after one late response each, can overload the replicas.
 const CROWD: usize = 500;
+
+/// A lag of the region lease divided by this number endangers the leases: a datanode's request and its response each wait.
+const DANGEROUS_LAG_DIVISOR: u32 = 5;
 
 /// Returns for how long `nodes` nodes should wait for a response before they query the standbys. Zero leaves that to them.
 #[doc(hidden)]
@@ -53,6 +60,29 @@ pub fn interval(timing: &Timing, nodes: usize, present: Duration) -> Duration {
     if grown > present { grown } else { shrunk.min(present) }
 }
 
+/// Returns the region lease that allows the interval for a fleet of `nodes` nodes. `present` is the current lease.
+#[doc(hidden)]
+pub fn lease(timing: &Timing, nodes: usize, present: Duration) -> Duration {
+    let needed = |nodes| {
+        let mut leases = (1..MAX_FACTOR).map(|factor| timing.region_lease.saturating_mul(factor));
+        let enough =
+            leases.find(|lease| !is_interval_capped(&Timing { region_lease: *lease, ..*timing }, nodes));
+        enough.unwrap_or(lease_length::longest(timing.region_lease))
+    };
+    needed(nodes).max(needed(nodes.saturating_add(nodes / 9)).min(present))
+}
+
+/// Returns the region lease for a leader that is behind its input by `lag`.
+#[doc(hidden)]
+pub fn lease_under_load(timing: &Timing, nodes: usize, lag: Duration) -> Duration {
+    let is_in_danger = lag >= FAR_BEHIND.max(timing.region_lease / DANGEROUS_LAG_DIVISOR);
+    if is_in_danger && Safeguard::LagLengthensLeases.is_enabled() {
+        lease_length::longest(timing.region_lease)
+    } else {
+        lease(&while_shedding(timing), nodes, Duration::ZERO)
+    }
+}
+
 /// Returns whether a fleet of this size needs a longer heartbeat interval than the region lease allows.
 pub fn is_interval_capped(timing: &Timing, nodes: usize) -> bool {
     uncapped_interval(timing, nodes) > max_interval(timing)
@@ -72,7 +102,9 @@ fn uncapped_interval(timing: &Timing, nodes: usize) -> Duration {
     quarter.saturating_mul(u32::try_from(quarters).unwrap_or(u32::MAX))
 }
 
-fn max_interval(timing: &Timing) -> Duration {
+/// Returns the longest heartbeat interval for a node whose leases have the length `timing.region_lease`.
+#[doc(hidden)]
+pub fn max_interval(timing: &Timing) -> Duration {
     (timing.region_lease.saturating_mul(MAX_INTERVAL_PERCENT) / 100).max(timing.heartbeat_interval)
 }
 
@@ -119,6 +151,23 @@ mod tests {
     fn a_lease_that_is_just_long_enough_leaves_no_room() {
         let timing = Timing { region_lease: Duration::from_secs(2), ..timing() };
         assert_eq!(interval(&timing, 5_000, timing.heartbeat_interval), timing.heartbeat_interval);
+    }
+
+    #[test]
+    fn the_lease_grows_with_the_interval_and_shrinks_a_ninth_later() {
+        let mut present = timing().region_lease;
+        let seconds = [2_000, 2_001, 2_000, 1_800, 4_001, 6_001, 90_000, 5_400, 0].map(|nodes| {
+            present = lease(&timing(), nodes, present);
+            present.as_secs()
+        });
+        assert_eq!(seconds, [5, 10, 10, 5, 15, 20, 20, 15, 5]);
+    }
+
+    #[test]
+    fn a_small_fleet_gets_long_leases_only_from_a_leader_that_is_far_behind() {
+        let seconds =
+            |nodes, lag_ms| lease_under_load(&timing(), nodes, Duration::from_millis(lag_ms)).as_secs();
+        assert_eq!([seconds(50, 999), seconds(51, 0), seconds(151, 0), seconds(1, 1_000)], [5, 10, 20, 20]);
     }
 
     proptest! {
