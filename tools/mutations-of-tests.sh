@@ -127,10 +127,17 @@ try LateProbeIsNoEvidence metasrv-control fleet::overload::a_probe_that_times_ou
 try ReturnRevokesStrikes metasrv-control fleet::overload::processes_that_return
 try ReturnsProlongPause metasrv-control fleet::overload::failovers_wait_while
 try PredecessorDrains metasrv-control fleet::overload::a_successor_waits
+try SilenceFollowsLease metasrv-control fleet::long_leases::a_datanode_is_lost
+try LongLeasesAreInherited metasrv-control fleet::long_leases::a_successor_continues
+try LostTermsHoldGrants metasrv-control fleet::long_leases::a_leader_completes
+try LongLeaseIsRemembered metasrv-control fleet::long_leases::a_replica_notices
 
 # The model or the simulation sees these rules too. The procedure runner's tests must notice them in the real control loop.
 for pair in UndoRaisesEpoch:faults SourceIsWaitedFor:faults GapIsWithheld:faults UnknownIsSettled:faults WritesCompareRevisions:undone; do
     try "${pair%:*}" metasrv-control "procedures::tests::${pair#*:}"
+done
+for rule in UnrecordedLeasesAreLong LongLeaseIsWaitedFor; do
+    try "$rule" metasrv-control fleet::long_leases
 done
 
 echo "figure mutations_of_tests $tried mutations"

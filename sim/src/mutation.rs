@@ -77,8 +77,12 @@ impl Mutation {
 
     /// Returns whether only the phase `overload` can detect the mutation.
     pub fn concerns_overload(self) -> bool {
-        let rules =
-            [Safeguard::BacklogIsNoSilence, Safeguard::ProgressIsProof, Safeguard::RelistWaitsForCalm];
+        let rules = [
+            Safeguard::BacklogIsNoSilence,
+            Safeguard::ProgressIsProof,
+            Safeguard::RelistWaitsForCalm,
+            Safeguard::LagLengthensLeases,
+        ];
         rules.map(Mutation::WithoutSafeguard).contains(&self)
     }
 

@@ -50,6 +50,7 @@ pub fn config(host: &str, timing: Timing) -> Config {
         follower_replace_after: None,
         renewal_lane: true,
         etcd_compaction: false,
+        adaptive_lease: true,
         initial_fencing: false,
         console: Default::default(),
         log: LogConfig { level: "info".to_owned(), format: LogFormat::Text },

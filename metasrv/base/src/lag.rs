@@ -4,8 +4,10 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use metasrv_core::id::Term;
 use metasrv_core::overload::{BEHIND, Lag};
 use metasrv_core::time::BootTime;
+use metasrv_core::timing::usable_lease;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
@@ -22,6 +24,26 @@ pub struct Lags {
     pub connections_wait_since: Option<BootTime>,
     /// Number of new streams that wait for admission.
     pub waiting_streams: usize,
+    /// The latest lengthened lease that this replica knows of.
+    pub long_lease: Option<LongLease>,
+}
+
+/// A lease longer than the setting, which a leader was granting at some time. It outlives a rollback of the store.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LongLease {
+    /// The term of that leader.
+    pub term: Term,
+    /// The length of the lease.
+    pub length: Duration,
+    /// A time at or before which the leader was granting the lease.
+    pub at: BootTime,
+}
+
+impl LongLease {
+    /// Returns the time for which the lease remains valid. Its term's record must cover it until then.
+    pub fn remaining(&self, now: BootTime) -> Duration {
+        (self.at + usable_lease(self.length)).since(now)
+    }
 }
 
 impl Lags {

@@ -194,6 +194,7 @@ pub fn check_body(request: &HeartbeatRequest, node: &NodeKey) -> Result<(), Stat
     if let Some(storage) = &request.storage {
         check_storage(storage)?;
     }
+    check_length("dead_addresses", &request.dead_addresses, MAX_LOCATION_BYTES)?;
     if request.served.len() > MAX_SERVED_REGIONS {
         return Err(exceeded("served", MAX_SERVED_REGIONS, request.served.len()));
     }

@@ -158,6 +158,9 @@ metrics! {
         heartbeat_interval: Gauge [] "metasrv_heartbeat_interval_seconds"
             "Heartbeat interval that the leader tells nodes to use. The interval grows when the number of \
              nodes exceeds the setting full-rate-nodes, or the leader is overloaded.";
+        region_lease: Gauge [] "metasrv_region_lease_seconds"
+            "Length of the region leases that the leader grants. It exceeds the setting region-lease while the \
+             leader is overloaded, or the fleet needs a longer heartbeat interval.";
         lag: Gauge [] "metasrv_lag_seconds"
             "Recent peak of the time for which a message waits before this replica handles it.";
         busy: Gauge [] "metasrv_busy_ratio"

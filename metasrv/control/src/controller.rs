@@ -143,6 +143,7 @@ impl Controller {
         {
             self.state.cx.brake.stalled(stall);
         }
+        leader.pacing().anticipate_overload(now);
         self.commands.dispatch_waiting(&mut self.state);
         let ControlState { cx, monitors, failover, procedures, schedulers, .. } = &mut self.state;
         monitors.settings.tick(cx, now);

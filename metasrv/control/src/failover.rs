@@ -317,7 +317,7 @@ impl Failover {
         let retried = targets::prefer_untried(cx, lost, &candidates, &mut successors);
         let situation = Situation {
             gone: &gone,
-            grant_wait: cx.leader.leadership().timing().grant_wait(),
+            grant_wait: cx.leader.leadership().lease_lengths().grant_wait(),
             old_leases_expired_at: cx.leader.leadership().old_leases_expired_at(),
             storages_refuse: lost.iter().all(|lost| lost.is_fenced),
             verdict,

@@ -23,6 +23,8 @@ pub struct Disruption {
     latest: BootTime,
     /// The last time at which a writer or the leader was missing. `None` if the cluster has been healthy since.
     fault_at: Option<BootTime>,
+    /// The last verdict of a leader.
+    leaders_verdict: Verdict,
 }
 
 impl Disruption {
@@ -59,6 +61,17 @@ impl Disruption {
     /// Adopts the [age](Self::age) that the leader reports, so that this replica can continue it as the next leader.
     pub fn inherit(&mut self, age: Duration, now: BootTime) {
         (self.began, self.latest) = ((!age.is_zero()).then(|| now.before(age)), now);
+    }
+
+    /// Records the verdict that this replica has reached as the leader, or that the leader has reported.
+    pub fn record_leaders_verdict(&mut self, verdict: Verdict) {
+        self.leaders_verdict = verdict;
+    }
+
+    /// Returns the last verdict of a leader. Until a leader has confirmed all writers again, nothing shows that the cluster has
+    /// improved, so no replica reports a better one.
+    pub fn leaders_verdict(&self) -> Verdict {
+        self.leaders_verdict
     }
 
     /// Returns whether a settling cluster must be reported as unhealthy. A change of leader gets at least the time of

@@ -15,7 +15,7 @@
 //! leader, and **healthy** once every writer is confirmed. [`crate::disruption`] limits how long it may settle.
 //!
 //! Without a leader, the server derives the verdict itself: unhealthy once all leases have expired, or after
-//! ten seconds in fencing mode.
+//! ten seconds in fencing mode unless a storage is exempt. That verdict is never better than the last leader's.
 //!
 //! The verdict is for reporting only. Failover and lease decisions do not depend on it.
 
@@ -262,6 +262,8 @@ cause_codes! {
     NotRecovered = "not_recovered";
     /// The leader is so far behind its heartbeats that leases may expire.
     LeaderOverloaded = "leader_overloaded";
+    /// The metadata was restored, and leases that it does not record may still be valid.
+    UnrecordedLeases = "unrecorded_leases";
 }
 
 // Names in released versions.

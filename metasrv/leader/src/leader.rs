@@ -75,12 +75,12 @@ pub struct Leader {
 
 impl Leader {
     /// Builds the parts from the bottom up, from the state that earlier terms stored.
-    pub(crate) fn new(term: TermHandles, stored: Inheritance<'_>) -> Leader {
+    pub(crate) fn new(term: TermHandles, stored: Inheritance<'_>, adaptive_lease: bool) -> Leader {
         let nodes = Arc::new(NodeTable::new(&term, stored.nodes, stored.region_index));
         let fencing = Arc::new(Fencing::new(&term, &nodes, stored.fencing));
         let followers = Arc::new(Followers::new(&term, &nodes, stored.placements));
         let recovery = Arc::new(Recovery::new(&term, &nodes));
-        let pacing = Arc::new(Pacing::new(&term, &nodes, &fencing));
+        let pacing = Arc::new(Pacing::new(&term, &nodes, &fencing, adaptive_lease));
         let quarantine = Arc::new(Quarantine::new(&term, &nodes, &followers));
         let routes = Arc::new(Routes::new(&term, &nodes, &fencing, &followers, stored.counter));
         let keyspaces = Arc::new(Keyspaces::new(&term, &nodes, &followers, &routes, stored.keyspaces));

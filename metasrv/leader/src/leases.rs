@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use metasrv_core::digest::Digest;
 use metasrv_core::grant::Reported;
+use metasrv_core::guard::Safeguard;
 use metasrv_core::id::{Epoch, Incarnation, NodeKey, RegionId};
 use metasrv_core::node_regions::NodeRegions;
 use metasrv_core::procedure::instruction::{HeldAs, OpenRegion, Report};
@@ -119,7 +120,7 @@ impl Leases {
             renewed: decision.renew,
             closeable: decision.close,
             to_open,
-            lease: self.leadership.timing().region_lease,
+            lease: self.leadership.lease_lengths().granted(),
             until_refused: self.allows_past_lease(entry),
             storage_changed: entry.storage_info.is_changed,
         })
@@ -161,7 +162,7 @@ impl Leases {
             revision: decision.revision,
             closeable: decision.close,
             to_open: self.plan_openings(node, entry, decision.open, decision.ahead, now),
-            lease: self.leadership.timing().region_lease,
+            lease: self.leadership.lease_lengths().granted(),
             until_refused: self.allows_past_lease(entry),
             storage_changed: entry.storage_info.is_changed,
         })
@@ -179,8 +180,15 @@ impl Leases {
     /// the clock here, at the moment of the grant, and no earlier.
     fn grant_time(&self, entry: &Node, process: Incarnation) -> Option<BootTime> {
         let now = self.clock.now();
-        (self.leadership.leads(now) && !entry.recording && entry.holder.may_be_granted(process))
-            .then_some(now)
+        let is_eligible = !entry.recording && entry.holder.may_be_granted(process);
+        (self.leadership.leads(now) && is_eligible && !self.is_on_hold(entry, now)).then_some(now)
+    }
+
+    /// Returns whether a datanode gets no leases, because another one may hold its regions under routes that the store has lost.
+    pub fn is_on_hold(&self, node: &Node, now: BootTime) -> bool {
+        !self.leadership.unrecorded_leases_remaining(now).is_zero()
+            && !self.fencing.is_storage_fenced(node)
+            && Safeguard::LostTermsHoldGrants.is_enabled()
     }
 
     /// Returns whether a response lets the process write past its lease. Runs under the node's lock, so that `fencing off` sees every such response.

@@ -36,7 +36,7 @@ pub use leader::Leader;
 pub use leases::{DatagramOutcome, Leases, ListGrant, SetGrant, SetRenewal, last_grant};
 pub use nodes::{
     FollowerReport, FollowerReports, FormerStorage, HealthReply, Node, NodeTable, ProbeState, Standing,
-    StorageInfo, TroubledRegions, name_storage, node_arguments,
+    StorageInfo, TroubledRegions, name_storage, node_arguments, original_storage,
 };
 pub use openings::Opener;
 pub use pacing::Pacing;

@@ -46,8 +46,9 @@ pub(crate) use node::{Blame, PortAfterExit, RegionFailure};
 pub use node::{Node, ProbeState};
 pub(crate) use past_lease::PastLeaseTracker;
 pub use readiness::HealthReply;
+pub use storage_info::original_storage;
 pub use storage_info::{FormerStorage, StorageInfo, name_storage};
-pub(crate) use storage_info::{derived_id, original_id, original_storage};
+pub(crate) use storage_info::{derived_id, original_id};
 pub use write_health::{Standing, TroubledRegions};
 
 /// All nodes that the leader knows, connected or not. Dereferences to the underlying map.
@@ -137,7 +138,11 @@ impl NodeTable {
     /// Advances the silence clock on each iteration of the control loop. Returns the stall if the iteration
     /// was late, or the leader was behind its input.
     pub fn tick_silence_clock(&self, is_behind: bool, now: BootTime) -> Option<Stall> {
-        self.silence_clock.lock().tick_with_backlog(is_behind, now)
+        let inherited = self.leadership.inherited_lease(now).unwrap_or_default();
+        let lease = self.leadership.lease_lengths().longest().max(inherited);
+        let mut clock = self.silence_clock.lock();
+        clock.set_lease(lease);
+        clock.tick_with_backlog(is_behind, now)
     }
 
     /// Returns a node's health, based on its heartbeats and port probes.

@@ -1,5 +1,5 @@
-//! Adapts the routine work to the size of the fleet and to the leader's lag: heartbeats, UDP renewals, changed region
-//! statistics, and rewrites of lease records.
+//! Adapts the routine work to the size of the fleet and to the leader's lag: leases, heartbeats, UDP renewals, changed
+//! region statistics, and rewrites of lease records.
 //!
 //! The last two serve displays and slow decisions, so a large fleet does them less often. While the leader sheds, the
 //! fleet counts as ten times as large for them.
@@ -8,10 +8,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use metasrv_base::lag::LongLease;
 use metasrv_base::metrics::Metrics;
+use metasrv_core::guard::Safeguard;
 use metasrv_core::id::NodeKey;
 use metasrv_core::lane_pace::{Fleet, Pace};
-use metasrv_core::pacing;
+use metasrv_core::overload::{BEHIND, FAR_BEHIND, PROMPT};
+use metasrv_core::time::{BootTime, Clock};
+use metasrv_core::timing::Timing;
+use metasrv_core::{lease_length, pacing};
 use parking_lot::RwLock;
 
 use crate::fencing::Fencing;
@@ -28,34 +33,110 @@ const REFRESHED_NODES: usize = 1_000;
 /// The largest factor by which either is slowed down.
 const MAX_SLOWDOWN: u8 = 10;
 
+/// Lag at which the leader of a large fleet sheds at once. That is half of [`BEHIND`].
+const EARLY_LAG: Duration = Duration::from_millis(100);
+
+/// Time after the start of a term in which reconnecting datanodes explain such a lag.
+const RECONNECT_TIME: Duration = Duration::from_secs(5);
+
 /// The intervals that the leader tells its nodes.
 pub struct Pacing {
     /// The pace of UDP renewals.
     lane_pace: RwLock<Pace>,
     /// Number of datanodes that are not lost, at the control loop's last count.
     live_datanodes: AtomicUsize,
+    /// Whether leases may be longer than the setting.
+    is_lease_adaptive: bool,
     leadership: Arc<Leadership>,
+    clock: Arc<dyn Clock>,
     metrics: Arc<Metrics>,
     nodes: Arc<NodeTable>,
     fencing: Arc<Fencing>,
 }
 
 impl Pacing {
-    pub(crate) fn new(term: &TermHandles, nodes: &Arc<NodeTable>, fencing: &Arc<Fencing>) -> Pacing {
+    pub(crate) fn new(
+        term: &TermHandles,
+        nodes: &Arc<NodeTable>,
+        fencing: &Arc<Fencing>,
+        is_lease_adaptive: bool,
+    ) -> Pacing {
         Pacing {
             lane_pace: RwLock::default(),
             live_datanodes: AtomicUsize::new(0),
+            is_lease_adaptive,
             leadership: Arc::clone(&term.leadership),
+            clock: Arc::clone(&term.clock),
             metrics: Arc::clone(&term.metrics),
             nodes: Arc::clone(nodes),
             fencing: Arc::clone(fencing),
         }
     }
 
-    /// Scales the heartbeat interval to `nodes`, the number of datanodes that are not lost, and to the leader's lag.
+    /// Continues the long leases of a predecessor, whose load is about to arrive. `nodes` is the number of datanodes.
+    pub(crate) fn inherit_lease(&self, nodes: usize) {
+        let (timing, now) = (self.leadership.timing(), self.clock.now());
+        self.metrics.region_lease.set(timing.region_lease.as_secs_f64());
+        let is_wanted = self.is_lease_adaptive && Safeguard::LongLeasesAreInherited.is_enabled();
+        let Some(lease) = self.leadership.inherited_lease(now).filter(|_| is_wanted) else { return };
+        let lease = lease.clamp(timing.region_lease, lease_length::longest(timing.region_lease));
+        // If the size of the fleet does not explain the lease, the predecessor was shedding. That has hidden its lag.
+        if pacing::lease(timing, nodes, lease) < lease {
+            self.metrics.lags.update(|lags| lags.own.shed(now));
+        }
+        self.leadership.lease_lengths().want(lease, lease, self.clock.as_ref());
+    }
+
+    /// Starts shedding at the first sign of lag if the fleet is large. A second later, its queries of the standbys would add more
+    /// work than the heartbeats that bring it the longer leases. Call this in each tick of the control loop.
+    pub fn anticipate_overload(&self, now: BootTime) {
+        if self.is_lease_adaptive
+            && !self.is_shedding()
+            && !self.response_deadline().is_zero()
+            && self.metrics.lags.get().own.peak() >= EARLY_LAG
+            && self.nodes.silence_clock().elapsed(now) >= RECONNECT_TIME
+        {
+            self.metrics.lags.update(|lags| lags.own.shed(now));
+        }
+        // A leader that sheds counts its datanodes rarely.
+        if self.is_shedding() {
+            self.adjust_heartbeat_interval(self.live_datanodes.load(Ordering::Relaxed));
+        }
+    }
+
+    /// Scales the lease to the fleet and to the leader's lag. Returns the length that is granted now.
+    fn adjust_lease(&self, nodes: usize) -> Duration {
+        let (timing, lengths) = (self.leadership.timing(), self.leadership.lease_lengths());
+        let (lags, present, now) = (self.metrics.lags.get(), lengths.wanted(), self.clock.now());
+        let (lag, is_shedding) = (lags.own.peak(), lags.own.is_shedding());
+        let (mut wanted, mut expected) = (timing.region_lease, timing.region_lease);
+        if self.is_lease_adaptive {
+            wanted = if is_shedding { present } else { pacing::lease(timing, nodes, present) };
+            // The lag of a leader that hangs is no reason for long leases, because it grants none.
+            let is_working = lags.progress_at.is_some_and(|at| now.since(at) < FAR_BEHIND);
+            // Every datanode must get a long lease before its short one expires, so neither step waits for the shedding.
+            if is_shedding || lag >= BEHIND {
+                let lag = if is_working { lag } else { Duration::ZERO };
+                wanted = wanted.max(pacing::lease_under_load(timing, nodes, lag));
+            } else if lag >= PROMPT {
+                expected = pacing::lease_under_load(timing, nodes, Duration::ZERO);
+            }
+        }
+        lengths.want(wanted, expected, self.clock.as_ref());
+        let length = lengths.granted();
+        self.metrics.region_lease.set(length.as_secs_f64());
+        if length > timing.region_lease && self.leadership.leads(now) {
+            let granted = LongLease { term: self.leadership.term(), length, at: now };
+            self.metrics.lags.update(|lags| lags.long_lease = Some(granted));
+        }
+        length
+    }
+
+    /// Scales the lease and the heartbeat interval to `nodes`, the number of datanodes that are not lost, and to the
+    /// leader's lag.
     pub fn adjust_heartbeat_interval(&self, nodes: usize) {
-        let present = self.nodes.heartbeat_interval();
-        let (timing, is_shedding) = (*self.leadership.timing(), self.is_shedding());
+        let (present, is_shedding) = (self.nodes.heartbeat_interval(), self.is_shedding());
+        let timing = Timing { region_lease: self.adjust_lease(nodes), ..*self.leadership.timing() };
         let paced = if is_shedding { pacing::while_shedding(&timing) } else { timing };
         let interval = pacing::interval(&paced, nodes, present);
         if interval == present {
@@ -65,10 +146,17 @@ impl Pacing {
         self.metrics.heartbeat_interval.set(interval.as_secs_f64());
         tracing::warn!(
             term = %self.leadership.term(), nodes, full_rate_nodes = self.leadership.timing().full_rate_nodes, from = ?present, to = ?interval,
-            is_shedding,
-            at_its_end = pacing::is_interval_capped(self.leadership.timing(), nodes),
+            is_shedding, lease = ?timing.region_lease,
+            at_its_end = pacing::is_interval_capped(&timing, nodes),
             "adjusted the heartbeat interval to the number of nodes"
         );
+    }
+
+    /// Returns the heartbeat interval for a datanode whose latest lease has this length. A longer interval must not
+    /// reach it before the longer lease.
+    pub fn heartbeat_interval_for(&self, lease: Duration) -> Duration {
+        let limit = pacing::max_interval(&Timing { region_lease: lease, ..*self.leadership.timing() });
+        self.nodes.heartbeat_interval().min(limit)
     }
 
     /// Returns whether the leader is overloaded, and skips routine work.

@@ -390,7 +390,7 @@ impl Quarantine {
         let (pool, history) = (node.pool(host), &node.balance_history);
         // A replacement can join up to a lease before the leader notices the death.
         let was_restarted = history.joined_at
-            >= Some(record.died_at.before(self.leadership.timing().region_lease))
+            >= Some(record.died_at.before(self.leadership.lease_lengths().longest()))
             || (*host == record.victim && history.uptime.started_at() >= Some(record.died_at));
         if was_restarted || self.nodes.leased_count(&node, now) == 0 {
             return true;

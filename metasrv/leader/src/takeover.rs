@@ -106,7 +106,17 @@ impl PreparedTerm {
             fence,
             lease,
             fenced,
-            begun: TermStart { own, installation, balances_by_default, wait, follows_raise, predecessor, .. },
+            begun:
+                TermStart {
+                    own,
+                    installation,
+                    balances_by_default,
+                    wait,
+                    unrecorded_wait,
+                    follows_raise,
+                    predecessor,
+                    ..
+                },
             state: LoadedState { sequence, nodes, region_index, lease_revisions, pending_work: mut agenda },
         } = self;
         (agenda.since, agenda.balances_by_default) = (candidate.clock.now(), balances_by_default);
@@ -129,7 +139,7 @@ impl PreparedTerm {
         // renewed.
         apply_inherited_procedures(&agenda.procedures, &nodes);
         let (control, requests_to_loop) = LoopHandle::new();
-        let old_leases = OldLeasesExpiredAt::new(read_back, wait);
+        let old_leases = OldLeasesExpiredAt::new(read_back, wait, unrecorded_wait);
         let leadership = Arc::new(Leadership::new(
             (term, installation),
             candidate.timing,
@@ -160,13 +170,13 @@ impl PreparedTerm {
         let leader = Arc::new(Leader::new(
             TermHandles { leadership, writer, clock, metrics, control, registrar },
             stored,
+            candidate.adaptive_lease,
         ));
         leader.registrar().finish_decommissions(&agenda.node_settings);
         leader.quarantine().inherit_quarantine();
-        leader
-            .nodes()
-            .iter()
-            .for_each(|node| leader.writer().sidecar_names().insert(node.key(), node.sidecar_name()));
+        for node in leader.nodes().iter() {
+            leader.writer().sidecar_names().insert(node.key(), node.sidecar_name());
+        }
         leader.metrics().heartbeat_interval.set(leader.nodes().heartbeat_interval().as_secs_f64());
         let regions = index_nodes(&leader);
         leader.metrics().regions.set(i64::try_from(regions).unwrap_or(i64::MAX));
@@ -176,6 +186,8 @@ impl PreparedTerm {
              expired"
         );
         tasks.spawn(writing);
+        let recording = Arc::clone(&leader);
+        tasks.spawn(async move { recording.writer().record_lease_lengths().await });
         let registering = Arc::clone(&leader);
         tasks.spawn(async move { registering.registrar().run(requests).await });
         let (settling, publishing) = (Arc::clone(&leader), Arc::clone(&leader));
@@ -195,8 +207,8 @@ impl PreparedTerm {
     }
 }
 
-/// Fills the storage index, and sets the pace of UDP renewals before the first datanode connects. Returns the number
-/// of regions.
+/// Fills the storage index, and sets the length of leases and the pace of UDP renewals before the first datanode
+/// connects. Returns the number of regions.
 fn index_nodes(leader: &Leader) -> usize {
     let (mut datanodes, mut holders, mut regions) = (0, 0, 0);
     for entry in leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode) {
@@ -205,6 +217,7 @@ fn index_nodes(leader: &Leader) -> usize {
         holders += usize::from(!entry.regions.is_empty());
         regions += entry.regions.len();
     }
+    leader.pacing().inherit_lease(datanodes);
     leader.pacing().set_fleet_size(datanodes, holders);
     regions
 }

@@ -2,6 +2,7 @@
 
 mod higher_terms;
 mod leadership;
+mod lease_length;
 mod old_leases;
 mod record;
 mod resign;

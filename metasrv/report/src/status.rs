@@ -122,6 +122,11 @@ struct ClusterCounts {
     heartbeat_interval_ms: Option<u64>,
     /// The leader's setting `heartbeat-interval`.
     configured_interval_ms: Option<u64>,
+    /// The length of the region leases that the leader grants. It exceeds `configured_lease_ms` in an overload, or if
+    /// the fleet needs a longer heartbeat interval. Null without a leader, or if the leader is too old to report this.
+    region_lease_ms: Option<u64>,
+    /// The leader's setting `region-lease`.
+    configured_lease_ms: Option<u64>,
     /// Number of datanodes that renew their leases over UDP. Null if the leader does not accept UDP renewals.
     nodes_on_lane: Option<u64>,
     /// Time between two UDP renewals of a datanode, in milliseconds. 0 while they are paused, because the fleet is
@@ -148,6 +153,8 @@ impl From<&GetStatusResponse> for ClusterCounts {
             })),
             heartbeats: Some(leader.heartbeats),
             heartbeat_interval_ms: Some(leader.heartbeat_interval_ms).filter(|ms| *ms != 0),
+            region_lease_ms: Some(leader.region_lease_ms).filter(|ms| *ms != 0),
+            configured_lease_ms: Some(leader.configured_lease_ms).filter(|ms| *ms != 0),
             nodes_on_lane: leader.nodes_on_lane,
             lane_interval_ms: leader.lane_interval_ms,
             followers_wanted: Some(leader.followers_wanted),

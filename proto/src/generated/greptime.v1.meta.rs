@@ -209,6 +209,10 @@ pub struct HeartbeatRequest {
     /// Whether this process still waits for a response without `not_ready`.
     #[prost(bool, tag = "113")]
     pub awaits_readiness: bool,
+    /// The node's configured addresses of metasrv, if none of them leads to a replica. The node then depends on
+    /// addresses that it has learned, and would not find the leader after a restart.
+    #[prost(string, tag = "114")]
+    pub dead_addresses: ::prost::alloc::string::String,
     #[prost(oneof = "heartbeat_request::NodeWorkloads", tags = "10, 11, 12")]
     pub node_workloads: ::core::option::Option<heartbeat_request::NodeWorkloads>,
 }
@@ -379,6 +383,13 @@ pub struct HeartbeatResponse {
     /// In response to a probe: the recent peak of the time for which a message waits in this replica.
     #[prost(uint64, tag = "114")]
     pub lag_ms: u64,
+    /// In response to a probe: the leader's last verdict on the cluster, as in `Assessment.verdict`. A standby reports no
+    /// better verdict until a leader has confirmed the writers.
+    #[prost(string, tag = "115")]
+    pub verdict: ::prost::alloc::string::String,
+    /// In response to a probe: the length of the leases that the leader grants, if that exceeds its setting.
+    #[prost(uint64, tag = "116")]
+    pub long_lease_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeartbeatConfig {

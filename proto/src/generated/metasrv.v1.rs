@@ -3023,6 +3023,7 @@ pub struct TermRecord {
     pub term: u64,
     #[prost(uint64, tag = "2")]
     pub election_ttl_ms: u64,
+    /// No valid region lease of this term is longer. The leader raises and lowers the value during its term.
     #[prost(uint64, tag = "3")]
     pub region_lease_ms: u64,
     #[prost(string, tag = "4")]
@@ -3042,6 +3043,13 @@ pub struct TermRecord {
     /// with. The term has not begun while its `SpareRecord` exists.
     #[prost(bool, tag = "9")]
     pub reserved: bool,
+    /// The setting `region-lease` while `region_lease_ms` exceeds it, and otherwise 0.
+    #[prost(uint64, tag = "10")]
+    pub configured_lease_ms: u64,
+    /// Set only in the record that a restore writes for the raised term, which has no leader: the time for which the
+    /// restore has waited for earlier leases.
+    #[prost(uint64, tag = "11")]
+    pub restore_waited_ms: u64,
 }
 /// Marks a term that a candidate has reserved but not begun. Deleted in the first transaction of that term or
 /// of a later one.
@@ -4102,6 +4110,12 @@ pub struct GetStatusResponse {
     /// from a standby, from older versions, and if UDP renewal is off.
     #[prost(uint64, optional, tag = "26")]
     pub lane_interval_ms: ::core::option::Option<u64>,
+    /// The length of the region leases that the leader currently grants, which can exceed `configured_lease_ms`. 0
+    /// from a standby.
+    #[prost(uint64, tag = "27")]
+    pub region_lease_ms: u64,
+    #[prost(uint64, tag = "28")]
+    pub configured_lease_ms: u64,
 }
 /// The state of fencing mode, in which the storage instead of the lease stops a former writer.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

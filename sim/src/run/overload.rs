@@ -1,4 +1,5 @@
-//! The phase that checks I27: replicas that fall behind their heartbeats blame no datanode, and keep their leader.
+//! The phase that checks I27: replicas that fall behind their heartbeats blame no datanode, keep their leader, and
+//! lengthen the leases.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,8 +18,11 @@ const NAME: &str = "I27 overload";
 /// Length of an overload. The lag grows to a third of it, which exceeds every lease.
 const LENGTH: Duration = Duration::from_secs(30);
 
-/// Time limit for the recovery. It covers the end of shedding.
-const RECOVERY: Duration = Duration::from_secs(40);
+/// Time limit for the recovery. It covers the end of shedding, and the longest lease.
+const RECOVERY: Duration = Duration::from_secs(45);
+
+/// The shortest lease that a leader can lengthen before it expires.
+const LENGTHENED_LEASE: Duration = Duration::from_secs(5);
 
 /// The replicas that fall behind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -32,12 +36,14 @@ enum Slow {
 }
 
 impl Run {
-    /// Runs one scenario after a time of `calm`. Three consecutive numbers give all of them.
+    /// Runs one scenario after a time of `calm`. Four consecutive numbers give all of them.
     pub(super) fn overload(&mut self, number: u64, calm: Duration) -> Result<(), Broken> {
-        let slow = [Slow::All, Slow::FirstLeader, Slow::EachLeader][(number % 3) as usize];
         self.world.retire("op");
         self.invariants.retain(|it| KEPT_INVARIANTS.iter().any(|kept| it.name().starts_with(kept)));
         self.run_until(self.world.now + nanos(calm))?;
+        let Some(&slow) = [Slow::All, Slow::FirstLeader, Slow::EachLeader].get((number % 4) as usize) else {
+            return self.outlast_overload(number / 4 % 2 == 1);
+        };
         self.world.trace.say("sim", &format!("overload of {slow:?}"));
         let (Some((first, first_term)), Some(first_metrics)) = (self.world.leader(), leading_metrics())
         else {
@@ -69,9 +75,39 @@ impl Run {
         if slow == Slow::FirstLeader && changes == 0 {
             return Err(broken(NAME, "a starved leader has stayed beside an idle standby".to_owned()));
         }
+        self.require_failover(victim)
+    }
+
+    /// Overloads all replicas for two leases, which no lease may notice. Then cuts off a datanode that writes on under its
+    /// long lease, so that I1 checks the wait of the leader, or of its successor.
+    fn outlast_overload(&mut self, kills_leader: bool) -> Result<(), Broken> {
+        let (lease, replicas) = (self.world.settings.timing.region_lease, self.world.replicas());
+        let end = self.world.now + nanos(lease * 2);
+        self.world.trace.say("sim", "a short overload");
+        self.require(NAME, RECOVERY, i13_converges::region_without_writer)?;
+        replicas.iter().for_each(|host| self.world.act(&Action::DelayHeartbeats(host.clone(), lease * 2)));
+        while self.world.now < end {
+            self.run_until(self.world.now + LOOK / 5)?;
+            let missing =
+                i13_converges::region_without_writer(&self.world).filter(|_| lease >= LENGTHENED_LEASE);
+            missing.map_or(Ok(()), |what| Err(broken(NAME, what)))?;
+        }
+        let victim = routes(&self.world).first().map(|(_, route)| route.node_id);
+        if let Some(host) = victim.map(|node| format!("d{node}")) {
+            self.world.disturbed.insert(host.clone(), u64::MAX / 2);
+            replicas.into_iter().for_each(|replica| self.world.act(&Action::Cut(host.clone(), replica)));
+        }
+        if let Some((leader, _)) = self.world.leader().filter(|_| kills_leader) {
+            self.world.act(&Action::Kill(leader));
+        }
+        self.require_failover(victim)
+    }
+
+    /// Waits until `victim` has no region, and every region has a writer.
+    fn require_failover(&mut self, victim: Option<u64>) -> Result<(), Broken> {
         self.require(NAME, RECOVERY, |world: &World| {
             let stayed = routes(world).into_iter().find(|(_, route)| Some(route.node_id) == victim);
-            let stayed = stayed.map(|(region, _)| format!("region {region} is still on the dead datanode"));
+            let stayed = stayed.map(|(region, _)| format!("region {region} is still on the absent datanode"));
             stayed.or_else(|| i13_converges::region_without_writer(world))
         })
     }

@@ -60,6 +60,7 @@ pub fn check(settings: &mut Settings, problems: Vec<Problem>, purpose: ConfigPur
     let renewal_lane = checker.text("renewal-lane").map_or(Ok(true), |text| value::auto_or_off(&text));
     let renewal_lane = renewal_lane.map_err(|rule| checker.add_error("renewal-lane", &rule)).unwrap_or(true);
     let etcd_compaction = checker.switch("etcd-compaction");
+    let adaptive_lease = checker.switch("adaptive-lease");
     let initial_fencing = checker.switch("initial-fencing");
     let balance_delay = checker.duration("balance-delay");
     let follower_replace_after = checker.duration("follower-replace-after");
@@ -87,6 +88,7 @@ pub fn check(settings: &mut Settings, problems: Vec<Problem>, purpose: ConfigPur
             follower_replace_after,
             renewal_lane,
             etcd_compaction,
+            adaptive_lease,
             initial_fencing,
             console,
             tls: replicas_tls,

@@ -53,6 +53,8 @@ pub struct Config {
     pub renewal_lane: bool,
     /// Whether the leader compacts etcd.
     pub etcd_compaction: bool,
+    /// Whether the leader may lengthen region leases under load.
+    pub adaptive_lease: bool,
     /// Whether a new installation starts with fencing mode on.
     pub initial_fencing: bool,
     /// Settings of the web console.

@@ -96,7 +96,7 @@ pub const SETTINGS: &[Setting] = &[
         "COUNT",
         Some("10000"),
         "Number of datanodes above which the leader lengthens the heartbeat interval. The interval grows to \
-         at most two fifths of region-lease",
+         at most two fifths of the region lease",
     ),
     setting(
         "balance-delay",
@@ -124,6 +124,13 @@ pub const SETTINGS: &[Setting] = &[
         Some("5s"),
         "How long a datanode may write to a region without renewing its lease: from 1s to 1h, and at least \
          twice heartbeat-interval",
+    ),
+    setting(
+        "adaptive-lease",
+        "on|off",
+        Some("on"),
+        "Let a leader that is overloaded, or has a large fleet, lengthen the lease up to four times region-lease. \
+         Switch it off if a failover must have a fixed time limit",
     ),
     setting(
         "initial-fencing",

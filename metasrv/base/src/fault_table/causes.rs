@@ -248,6 +248,10 @@ causes! {
         /// The leader is so far behind that leases may expire.
         LeaderOverloaded: Kind::LeaderOverloaded.remedy();
     }
+    UnrecordedLeases in "regions", Effects::NONE => {
+        /// The metadata was restored or recovered, and the leader grants nothing until all earlier leases have expired.
+        UnrecordedLeases: "Run `metactl wait --for healthy --timeout 60s`. Writes resume without a command.";
+    }
 }
 
 impl Situation {

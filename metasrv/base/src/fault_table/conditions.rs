@@ -317,6 +317,11 @@ kinds! {
     StartFailed = "start_failed" Warning
         "datanode cannot start"
         "Fix the quoted error. A supervised datanode then starts by itself.";
+    /// None of a datanode's configured addresses leads to a replica. It uses addresses that it has learned, and would not find
+    /// metasrv after a restart.
+    StaleAddresses = "stale_addresses" Warning
+        "datanode has no address of a current replica"
+        "Before the datanode restarts, set its --metasrv to the addresses that `metactl members` lists.";
 }
 
 impl Kind {

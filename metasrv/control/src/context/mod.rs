@@ -37,7 +37,7 @@ pub const TICK_INTERVAL: Duration = Duration::from_millis(100);
 const WALK_GAP_PER_NODE: Duration = Duration::from_micros(10);
 
 /// The same gap for each node, and its maximum, while the leader sheds.
-const SHEDDING_WALK_GAPS: (Duration, Duration) = (Duration::from_micros(300), Duration::from_secs(2));
+const SHEDDING_WALK_GAPS: (Duration, Duration) = (Duration::from_micros(600), Duration::from_secs(2));
 
 /// Number of migrations whose durations are kept: enough for a median, and few enough to follow a change of
 /// load.

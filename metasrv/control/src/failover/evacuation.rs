@@ -136,7 +136,7 @@ fn plan(
     let no_groups = BTreeMap::new();
     let situation = Situation {
         gone: &[],
-        grant_wait: cx.leader.leadership().timing().grant_wait(),
+        grant_wait: cx.leader.leadership().lease_lengths().grant_wait(),
         old_leases_expired_at: cx.leader.leadership().old_leases_expired_at(),
         storages_refuse: source.is_fenced,
         verdict: &cx.brake_decision(cx.pool_of(&node).as_ref(), now),

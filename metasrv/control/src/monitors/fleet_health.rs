@@ -92,7 +92,7 @@ impl FleetMonitor {
             let has_regions = !entry.regions.is_empty();
             let is_recent = matches!(health, Health::Lost { .. })
                 && (has_regions || earlier_losses.contains(entry.key()))
-                && presence::silence(cx, &entry, now) < cx.leader.leadership().timing().region_lease
+                && presence::silence(cx, &entry, now) < listening.lease()
                 && Safeguard::RecentLossesCount.is_enabled();
             self.recent_losses.extend(is_recent.then_some(*entry.key()));
             let is_doubted = matches!(health, Health::Alive) && is_doubted(&entry, &listening, now);

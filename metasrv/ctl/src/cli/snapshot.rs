@@ -71,9 +71,9 @@ pub struct Restore {
     /// Restore the snapshot even if its records are inconsistent
     #[arg(long)]
     pub accept_findings: bool,
-    /// Minimum time to wait for old leases to expire. If you raised the setting etcd-lease-ttl or
-    /// region-lease after the snapshot was saved, give the sum of their new values [default: the largest
-    /// recorded sum of etcd-lease-ttl and region-lease]
+    /// Minimum time to wait for old leases to expire. If the replicas last ran with a higher
+    /// etcd-lease-ttl or region-lease than the snapshot has, and will restart with a lower one, give that etcd-lease-ttl
+    /// plus four times that region-lease [default: the largest recorded etcd-lease-ttl plus four times region-lease]
     #[arg(long, value_name = "DURATION", value_parser = value::parse_age, default_value = "0s", hide_default_value = true)]
     pub wait: Duration,
     /// Skip the confirmation prompt

@@ -61,7 +61,7 @@ impl Leases {
         if stated.count > 0 {
             entry.holder.granted(now);
         }
-        let lease_ms = u64::try_from(self.leadership.timing().region_lease.as_millis()).unwrap_or(0);
+        let lease_ms = u64::try_from(self.leadership.lease_lengths().granted().as_millis()).unwrap_or(0);
         DatagramOutcome::Answer(Datagram { revision: entry.regions.revision(), lease_ms, ..declined })
     }
 }

@@ -36,7 +36,7 @@ impl Leases {
     pub fn release_evidence(&self, node: &Node, region: RegionId) -> Evidence {
         Evidence {
             last_grant: last_grant(node, region),
-            grant_wait: self.leadership.timing().grant_wait(),
+            grant_wait: self.leadership.lease_lengths().grant_wait(),
             old_leases_expired_at: self.leadership.old_leases_expired_at(),
             certificate: node.exit_proof.as_deref().copied(),
             stopped: node.given_up(region),

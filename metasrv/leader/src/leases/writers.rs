@@ -72,8 +72,8 @@ impl Leases {
     fn may_write(&self, node: &Node, now: BootTime) -> bool {
         self.fencing.is_relied_on_for(&node.storage)
             || match node.holder.last_grant() {
-                Some(at) => now.since(at) < self.leadership.timing().region_lease,
-                None => now < self.leadership.old_leases_expired_at(),
+                Some(at) => self.leadership.lease_lengths().lasts(at, now),
+                None => now < self.leadership.old_leases_expired_at() && !self.is_on_hold(node, now),
             }
     }
 
@@ -82,7 +82,11 @@ impl Leases {
             node.regions.get(&region).is_some_and(|route| route.awaits_recovery())
                 && self.recovery.status().held.contains_key(&region)
         };
-        if node.lacks_data_of(region) || node.failure(region).is_some() || is_held() {
+        if node.lacks_data_of(region)
+            || node.failure(region).is_some()
+            || is_held()
+            || self.is_on_hold(node, now)
+        {
             LeaseStatus::Down
         } else if node.regions.is_withheld(&region) {
             LeaseStatus::Moving

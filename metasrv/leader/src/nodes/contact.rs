@@ -49,7 +49,7 @@ impl NodeTable {
     /// no valid bulk renewal covers them.
     pub fn regions_outside_bulk_renewal(&self, node: &Node, now: BootTime) -> Vec<RegionId> {
         match node.regions.granted_together() {
-            Some((at, apart)) if now.since(at) < self.leadership.timing().region_lease => apart
+            Some((at, apart)) if self.leadership.lease_lengths().lasts(at, now) => apart
                 .union(node.regions.withheld())
                 .copied()
                 .filter(|id| node.regions.contains_key(id))
@@ -68,6 +68,6 @@ impl NodeTable {
     pub fn is_leased(&self, node: &Node, region: RegionId, now: BootTime) -> bool {
         node.regions
             .granted_at(&region)
-            .is_some_and(|granted| now.since(granted) < self.leadership.timing().region_lease)
+            .is_some_and(|granted| self.leadership.lease_lengths().lasts(granted, now))
     }
 }

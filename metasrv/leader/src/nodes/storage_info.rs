@@ -69,6 +69,6 @@ pub(crate) fn original_id(storage: &str) -> Option<&str> {
 }
 
 /// Returns the id that the datanodes of a storage report.
-pub(crate) fn original_storage(storage: &str) -> &str {
+pub fn original_storage(storage: &str) -> &str {
     original_id(storage).unwrap_or(storage)
 }

@@ -143,7 +143,7 @@ impl Registrar {
             let is_free = entry.regions.is_empty() || self.fencing.is_storage_fenced(&entry);
             let holds = if is_free { Holds::Nothing } else { Holds::Regions };
             let (old_leases, grant_wait) =
-                (self.leadership.old_leases_expired_at(), self.leadership.timing().grant_wait());
+                (self.leadership.old_leases_expired_at(), self.leadership.lease_lengths().grant_wait());
             let is_new = entry.holder.newest() != Some(process);
             let standing = entry.holder.offer(process, holds, old_leases, grant_wait, now);
             if let (AdmissionStatus::Waits(_) | AdmissionStatus::Admissible, Some(instances)) =

@@ -10,10 +10,14 @@
 //! revisions of the keys that they change. A reservation by another candidate can cause a conflict, after
 //! which the winner reads again and retries.
 
+use std::time::Duration;
+
 use metasrv_base::clock::wall_clock_ms;
 use metasrv_core::election::KeySeen;
+use metasrv_core::guard::Safeguard;
 use metasrv_core::handover;
 use metasrv_core::id::{Fence, Term};
+use metasrv_core::timing::takeover_wait;
 use metasrv_proto::admin::{CandidateRecord, TermRecord};
 use metasrv_store::installation::{self, StoredInstallation};
 use metasrv_store::schema::record;
@@ -38,6 +42,8 @@ pub struct TermStart {
     pub balances_by_default: bool,
     /// How long leases granted in earlier terms may stay valid after this term begins.
     pub wait: TakeoverWait,
+    /// How long leases may stay valid that the store does not record. Zero unless it was rolled back.
+    pub unrecorded_wait: Duration,
     /// Whether the previous term has no record in this store, because the term counter was raised to it.
     pub follows_raise: bool,
     /// The record of the previous term, if the store has it.
@@ -141,6 +147,7 @@ async fn try_begin(
             installation,
             balances_by_default,
             wait: stored.wait(term, timing),
+            unrecorded_wait: wait_after_rollback(&stored, term, candidate),
             follows_raise: term > Term(1) && !stored.has_record(previous),
             predecessor: stored.led_record(previous),
             prefetched,
@@ -202,6 +209,23 @@ async fn try_begin(
     }
 }
 
+/// Returns how long `term` must wait for leases that the store does not record, or zero if nothing shows a rollback.
+fn wait_after_rollback(stored: &StoredTerms, term: Term, candidate: &Candidate) -> Duration {
+    let Candidate { timing, metrics, clock, .. } = candidate;
+    // A backup of etcd from the same term leaves no gap among the records.
+    let known = metrics.lags.get().long_lease.filter(|_| Safeguard::LongLeaseIsRemembered.is_enabled());
+    let lost = known.filter(|it| !it.remaining(clock.now()).is_zero() && !stored.covers(it.term, it.length));
+    let wait = lost.map_or(Duration::ZERO, |it| takeover_wait(timing.election_ttl, it.length));
+    let wait = wait.max(stored.unrecorded_wait(term, timing));
+    if !wait.is_zero() {
+        tracing::warn!(
+            %term, ?wait,
+            "earlier leases may be valid that the store does not record; until they expire, only storages that fence get leases"
+        );
+    }
+    wait
+}
+
 /// Returns the record of the term that a handover already began for this election winner, if any. An
 /// undecodable record counts as absent, and the winner then begins a higher term.
 fn handed_over_term(own_key: &Record, stored: &StoredTerms, candidate: &Candidate) -> Option<OwnTermRecord> {
@@ -222,9 +246,6 @@ pub fn term_numbers(candidate: &Candidate, term: Term) -> TermRecord {
         region_lease_ms: candidate.record.region_lease_ms,
         name: candidate.record.name.clone(),
         addr: candidate.record.addr.clone(),
-        resigned: false,
-        settled_below: 0,
-        began_at_ms: 0,
-        reserved: false,
+        ..TermRecord::default()
     }
 }

@@ -36,6 +36,8 @@ pub struct Candidate {
     pub metrics: Arc<Metrics>,
     /// The lease and heartbeat durations to use as the leader.
     pub timing: Timing,
+    /// Whether the leader may lengthen region leases under load.
+    pub adaptive_lease: bool,
     /// The durations of automatic balancing and sharding.
     pub balance_timing: BalanceTiming,
     /// The replica's in-memory copy of the stored state. `None` in embedded mode.
@@ -92,6 +94,7 @@ impl Candidate {
             clock,
             metrics,
             timing: Timing::default(),
+            adaptive_lease: true,
             balance_timing: BalanceTiming::new(metasrv_core::sharding::ROUND, None),
             mirror: None,
             mailbox: Arc::new(HeartbeatMailbox::new(Arc::default())),

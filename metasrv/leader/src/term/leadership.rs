@@ -15,6 +15,8 @@ use metasrv_store::schema::terms::TakeoverWait;
 use metasrv_store::store::fenced::CommitError;
 use tokio::sync::watch;
 
+use super::lease_length::LeaseLengths;
+
 /// Delay before retrying a bookkeeping write that the store rejected. No region waits for these writes, and
 /// the long delay spares a store that is out of space.
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,6 +27,7 @@ pub struct Leadership {
     pub(super) term: Term,
     installation: u64,
     pub(super) timing: Timing,
+    lease_lengths: LeaseLengths,
     pub(super) fence: Fence,
     lease: Arc<LeadershipLease>,
     /// Time at which all leases granted in earlier terms have expired.
@@ -50,6 +53,7 @@ impl Leadership {
             term,
             installation,
             timing,
+            lease_lengths: LeaseLengths::new(timing.region_lease),
             fence,
             lease,
             old_leases_expired_at,
@@ -75,9 +79,25 @@ impl Leadership {
         self.predecessor.as_ref()
     }
 
-    /// Returns the lease and heartbeat durations of this term.
+    /// Returns the configured durations. Region leases can be longer: see [`Leadership::lease_lengths`].
     pub fn timing(&self) -> &Timing {
         &self.timing
+    }
+
+    /// Returns the lengths of this term's region leases.
+    pub fn lease_lengths(&self) -> &LeaseLengths {
+        &self.lease_lengths
+    }
+
+    /// Returns the length of the predecessor's leases, if it had lengthened them and they may still be valid.
+    pub fn inherited_lease(&self, now: BootTime) -> Option<Duration> {
+        let lengthened = self.predecessor.as_ref().filter(|it| it.configured_lease_ms > 0)?;
+        (now < self.old_leases_expired_at()).then(|| Duration::from_millis(lengthened.region_lease_ms))
+    }
+
+    /// Returns the time for which leases may remain valid that the store does not record, because it was rolled back.
+    pub fn unrecorded_leases_remaining(&self, now: BootTime) -> Duration {
+        self.old_leases_expired_at.unrecorded.since(now)
     }
 
     /// Returns whether this replica may act as the leader at `now`. Check at each use, and do not cache the
@@ -152,25 +172,30 @@ impl Leadership {
 /// The time at which all leases granted in earlier terms have expired. Unknown at first if there are many
 /// term records to read.
 #[derive(Debug)]
-pub struct OldLeasesExpiredAt(AtomicU64);
+pub struct OldLeasesExpiredAt {
+    recorded: AtomicU64,
+    /// The expiry of the leases that the store does not record, or zero if there are none.
+    unrecorded: BootTime,
+}
 
 impl OldLeasesExpiredAt {
     /// Computes the expiry time as `wait` after `read_back`, the time at which the election key was read
-    /// back.
-    pub fn new(read_back: BootTime, wait: TakeoverWait) -> OldLeasesExpiredAt {
+    /// back. `unrecorded_wait` applies to the leases that the store does not record.
+    pub fn new(read_back: BootTime, wait: TakeoverWait, unrecorded_wait: Duration) -> OldLeasesExpiredAt {
         let at = match wait {
             TakeoverWait::Known(wait) => read_back + wait,
             TakeoverWait::Unread => BootTime::MAX,
         };
-        OldLeasesExpiredAt(AtomicU64::new(at.as_nanos()))
+        let unrecorded = if unrecorded_wait.is_zero() { BootTime::ZERO } else { read_back + unrecorded_wait };
+        OldLeasesExpiredAt { recorded: AtomicU64::new(at.as_nanos()), unrecorded }
     }
 
     /// Returns the expiry time, or [`BootTime::MAX`] if it is not known yet.
     pub fn get(&self) -> BootTime {
-        BootTime::from_nanos(self.0.load(Ordering::Acquire))
+        BootTime::from_nanos(self.recorded.load(Ordering::Acquire)).max(self.unrecorded)
     }
 
     pub(crate) fn set(&self, at: BootTime) {
-        self.0.store(at.as_nanos(), Ordering::Release);
+        self.recorded.store(at.as_nanos(), Ordering::Release);
     }
 }

@@ -94,7 +94,7 @@ pub struct TermWriter {
     sidecar_names: SidecarNames,
     pub(super) clock: Arc<dyn Clock>,
     metrics: Arc<Metrics>,
-    control: LoopHandle,
+    pub(super) control: LoopHandle,
 }
 
 impl TermWriter {

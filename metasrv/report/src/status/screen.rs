@@ -86,6 +86,10 @@ impl Overview {
             };
             lines.push(("HEARTBEATS", format!("{heartbeats} in this term{interval}")));
         }
+        if let Some((used, configured)) = counts.region_lease_ms.zip(counts.configured_lease_ms) {
+            let why = format!(" (lengthened from {configured} ms for a large fleet or an overload)");
+            lines.push(("REGION LEASE", format!("{used} ms{}", if used > configured { &why } else { "" })));
+        }
         if let Some(nodes) = counts.nodes_on_lane {
             let used = format!("used by {} to renew leases over UDP", count_of(nodes, "datanode"));
             let lane = match counts.lane_interval_ms {

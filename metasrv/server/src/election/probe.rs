@@ -12,7 +12,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use metasrv_base::lag::LongLease;
 use metasrv_base::peer::PeerConnector;
+use metasrv_core::health_verdict::Verdict;
 use metasrv_core::id::Term;
 use metasrv_core::suspicion::LAGS_PER_REPLY;
 use metasrv_core::time::{BootTime, Clock};
@@ -47,6 +49,10 @@ pub struct ProbeReply {
     pub disrupted_for: Duration,
     /// The replica's peak lag. Zero if it is of an older version.
     pub lag: Duration,
+    /// The last verdict of a leader. `Healthy` if the replica is of an older version.
+    pub verdict: Verdict,
+    /// The lease that the replica grants, if it has lengthened that.
+    pub long_lease: Option<LongLease>,
 }
 
 /// Probes the replica at `addr` and publishes the latest reply, until all receivers of `answers` are dropped.
@@ -111,7 +117,7 @@ async fn run_stream(
                         under_way.pop_front();
                     }
                     let sent = under_way.pop_front().filter(|(number, _)| *number == response.sequence);
-                    if let Some(answer) = sent.and_then(|_| parse_reply(clock.now(), &response)) {
+                    if let Some(answer) = sent.and_then(|(_, sent_at)| parse_reply(sent_at, clock.now(), &response)) {
                         answers.send_replace(Some(answer));
                     }
                 }
@@ -144,7 +150,7 @@ fn request(sequence: u64) -> HeartbeatRequest {
 }
 
 /// Converts a response into a probe reply. Returns `None` if it carries an error other than `NOT_LEADER`.
-fn parse_reply(came_at: BootTime, response: &HeartbeatResponse) -> Option<ProbeReply> {
+fn parse_reply(sent_at: BootTime, came_at: BootTime, response: &HeartbeatResponse) -> Option<ProbeReply> {
     let header = response.header.as_ref()?;
     let term = match &header.error {
         None => Some(Term(header.term)),
@@ -156,6 +162,16 @@ fn parse_reply(came_at: BootTime, response: &HeartbeatResponse) -> Option<ProbeR
         term,
         disrupted_for: Duration::from_millis(response.disrupted_ms),
         lag: Duration::from_millis(response.lag_ms),
+        verdict: if response.verdict.is_empty() {
+            Verdict::Healthy
+        } else {
+            Verdict::named(&response.verdict)
+        },
+        long_lease: term.filter(|_| response.long_lease_ms > 0).map(|term| LongLease {
+            term,
+            length: Duration::from_millis(response.long_lease_ms),
+            at: sent_at,
+        }),
     })
 }
 
@@ -170,7 +186,7 @@ mod tests {
         let error = code.map(|code| Error { code, ..Error::default() });
         let header = ResponseHeader { term, error, ..ResponseHeader::default() };
         let response = HeartbeatResponse { header: Some(header), ..HeartbeatResponse::default() };
-        parse_reply(BootTime::from_millis(7), &response).map(|answer| answer.term)
+        parse_reply(BootTime::ZERO, BootTime::from_millis(7), &response).map(|answer| answer.term)
     }
 
     #[test]
@@ -178,6 +194,6 @@ mod tests {
         assert_eq!(judged(3, None), Some(Some(Term(3))));
         assert_eq!(judged(3, Some(code::NOT_LEADER)), Some(None), "it answers, and does not lead");
         assert_eq!(judged(3, Some(code::STANDS_STILL)), None);
-        assert_eq!(parse_reply(BootTime::ZERO, &HeartbeatResponse::default()), None);
+        assert_eq!(parse_reply(BootTime::ZERO, BootTime::ZERO, &HeartbeatResponse::default()), None);
     }
 }

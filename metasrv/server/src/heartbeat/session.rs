@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use metasrv_base::conditions::Kind;
 use metasrv_base::limits::{self, StreamIdentity};
 use metasrv_control::ActiveLeader;
 use metasrv_core::id::{Incarnation, NodeId, NodeKey, Role};
@@ -38,6 +39,10 @@ pub struct StreamSession {
     pub last_request_at: BootTime,
     /// The heartbeat interval last sent to the node. Zero if none has been sent.
     pub sent_interval: Duration,
+    /// The length of the lease last sent to the node, in milliseconds. Zero if none has been sent.
+    pub sent_lease_ms: u64,
+    /// Whether the node has last reported that its configured addresses lead to no replica.
+    pub has_dead_addresses: bool,
     /// The response deadline last sent to the node, in milliseconds.
     pub sent_deadline_ms: u32,
     /// The interval between lists of changed statistics that was last sent to the node.
@@ -83,6 +88,30 @@ pub struct StreamSession {
 }
 
 impl StreamSession {
+    /// Returns the heartbeat interval for this node.
+    pub fn heartbeat_interval(&self) -> Duration {
+        if self.node.role != Role::Datanode {
+            return self.leader.nodes().heartbeat_interval();
+        }
+        let lease =
+            Duration::from_millis(self.sent_lease_ms).max(self.leader.leadership().timing().region_lease);
+        self.leader.pacing().heartbeat_interval_for(lease)
+    }
+
+    /// Raises or clears the warning of a node whose configured addresses lead to no replica.
+    pub fn check_addresses(&mut self, dead_addresses: &str) {
+        let had_dead = std::mem::replace(&mut self.has_dead_addresses, !dead_addresses.is_empty());
+        let found = &self.leader.metrics().found;
+        if self.has_dead_addresses {
+            let what = format!(
+                "no replica is at {dead_addresses:?}, so the datanode would not find metasrv after a restart"
+            );
+            found.raise(Kind::StaleAddresses, &self.node.to_string(), &what, self.last_request_at);
+        } else if had_dead || self.pusher.is_none() {
+            found.clear(Kind::StaleAddresses, &self.node.to_string());
+        }
+    }
+
     /// Creates the session for a stream's first request. `sent` is the node key as it appears in that
     /// request.
     pub fn new(
@@ -101,6 +130,8 @@ impl StreamSession {
             standby: None,
             last_request_at: now,
             sent_interval: Duration::ZERO,
+            sent_lease_ms: 0,
+            has_dead_addresses: false,
             sent_deadline_ms: 0,
             sent_stats_interval_ms: 0,
             lock: None,

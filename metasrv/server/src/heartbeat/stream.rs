@@ -344,6 +344,7 @@ impl NodeStream {
         if session.was_current && header.installation == session.leader.leadership().installation() {
             session.leader.writer().observe_term(Term(header.term));
         }
+        session.check_addresses(&request.dead_addresses);
         self.register();
 
         let Some(session) = &self.session else { return Err(StreamEnd::Closed) };
@@ -354,6 +355,8 @@ impl NodeStream {
             response.capabilities = supported_capabilities(&request.capabilities);
             response.lane = super::udp_renewal::offer_session(&self.shared, session, request);
         }
+        session.sent_lease_ms =
+            response.region_lease.as_ref().map_or(session.sent_lease_ms, |it| it.lease_ms);
         response.lane_interval_ms = super::udp_renewal::refresh_pace(session);
         response.stats_interval_ms = session.refresh_stats_interval();
         if self.refresh_config() {
@@ -371,7 +374,7 @@ impl NodeStream {
     /// case the response must carry the new values.
     fn refresh_config(&mut self) -> bool {
         let Some(session) = &mut self.session else { return false };
-        let interval = session.leader.nodes().heartbeat_interval();
+        let interval = session.heartbeat_interval();
         let mut news = std::mem::replace(&mut session.sent_interval, interval) != interval;
         let deadline_ms =
             session.leader.pacing().response_deadline().as_millis().try_into().unwrap_or(u32::MAX);
@@ -394,9 +397,15 @@ impl NodeStream {
         let leader = self.shared.leading();
         let context = self.context(NodeKey { role: Role::Frontend, ..sent }, None, leader.as_ref());
         let mut response = self.handle(request, &context)?;
-        response.disrupted_ms = millis(self.shared.disruption.lock().age(self.shared.clock.now()));
+        let disruption = *self.shared.disruption.lock();
+        response.disrupted_ms = millis(disruption.age(self.shared.clock.now()));
+        response.verdict = disruption.leaders_verdict().name().to_owned();
         let lag = self.shared.metrics.lags.get().own.peak();
         response.lag_ms = millis(lag);
+        if let Some(leadership) = leader.as_ref().map(|leader| leader.leadership()) {
+            let lease = leadership.lease_lengths().granted();
+            response.long_lease_ms = if lease > leadership.timing().region_lease { millis(lease) } else { 0 };
+        }
         let stands_still =
             self.shared.election.as_ref().and_then(|election| election.check_responsive(lag).err());
         if let (Some(why), Some(header)) = (stands_still, &mut response.header) {

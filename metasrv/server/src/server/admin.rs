@@ -250,6 +250,8 @@ impl AdminService {
             status.fencing = Some(self.fencing_summary(&leader));
             status.heartbeat_interval_ms = millis(leader.nodes().heartbeat_interval());
             status.configured_interval_ms = millis(leader.leadership().timing().heartbeat_interval);
+            status.region_lease_ms = millis(leader.leadership().lease_lengths().granted());
+            status.configured_lease_ms = millis(leader.leadership().timing().region_lease);
             status.nodes_on_lane =
                 self.shared.udp_secret.map(|_| self.shared.metrics.lane_nodes.get().unsigned_abs());
             status.lane_interval_ms =

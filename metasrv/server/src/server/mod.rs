@@ -5,6 +5,7 @@ mod console;
 mod coordination;
 mod environment;
 mod error;
+mod exempt;
 mod fleet;
 mod grpc_status;
 mod health;

@@ -163,6 +163,7 @@ impl ReplicaParts {
             clock: Arc::clone(&self.clock),
             metrics: Arc::clone(&self.metrics),
             timing: self.config.timing,
+            adaptive_lease: self.config.adaptive_lease,
             balance_timing: metasrv_leader::BalanceTiming::new(
                 self.config.sharding_round,
                 self.config.balance_delay,

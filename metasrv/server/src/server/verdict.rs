@@ -23,6 +23,7 @@ use metasrv_store::schema::{event, record};
 use metasrv_store::store::Store;
 use parking_lot::{Mutex, MutexGuard};
 
+use super::exempt::ExemptRegions;
 use super::nodes::as_u64;
 use crate::heartbeat::service::ReplicaState;
 
@@ -67,6 +68,8 @@ struct AssessorState {
     regions: u64,
     /// Whether fencing mode lets datanodes write without leases. `None` until the metadata has been read.
     writes_go_on: Option<bool>,
+    /// The regions that need leases even in fencing mode. Kept here, because a former leader has no mirror while etcd is down.
+    exempt: Arc<ExemptRegions>,
     /// The last verdict, and the wall-clock time in milliseconds since which it has held.
     verdict: Option<(Verdict, u64)>,
 }
@@ -114,6 +117,9 @@ impl Assessor {
         } else {
             self.limit_settling(&mut assessment, is_leaderless, now);
         }
+        if is_leaderless || assessment.regions_unconfirmed > 0 {
+            self.keep_leaders_verdict(&mut assessment);
+        }
         if !is_leaderless {
             self.explain_overload(&mut assessment);
         }
@@ -128,6 +134,9 @@ impl Assessor {
         let is_bad =
             self.shared.metrics.found.current(now).iter().any(|it| it.kind.severity() == Severity::Bad);
         let measured = verdict.with_conditions(is_bad);
+        if !is_leaderless {
+            self.shared.disruption.lock().record_leaders_verdict(measured);
+        }
         for each in Verdict::ALL {
             let holds = each == measured && !is_led_by_another;
             self.shared.metrics.verdict.with_label_values(&[each.name()]).set(i64::from(holds));
@@ -151,6 +160,21 @@ impl Assessor {
             .push(Cause { since_ms: wall_clock_before(age), ..Situation::NotRecovered.cause(text, &[]) });
     }
 
+    /// Keeps the last verdict of a leader if the assessment is better, so that the loss of a leader never improves the verdict.
+    fn keep_leaders_verdict(&self, assessment: &mut Assessment) {
+        let last = self.shared.disruption.lock().leaders_verdict();
+        if last <= Verdict::named(&assessment.verdict) {
+            return;
+        }
+        assessment.verdict = last.name().to_owned();
+        assessment.summary += &format!(". The last leader's verdict was {}", last.name());
+        if last == Verdict::Unhealthy {
+            let text = "no leader has confirmed yet that the cluster has recovered, so writes may still fail"
+                .to_owned();
+            assessment.causes.push(Situation::NotRecovered.cause(text, &[]));
+        }
+    }
+
     /// Makes the assessment unhealthy if the lag lets leases expire. A datanode counts its lease from the time at which it
     /// sent the heartbeat, so the leader's own counts do not show that.
     fn explain_overload(&self, assessment: &mut Assessment) {
@@ -158,7 +182,8 @@ impl Assessor {
             return;
         };
         let lag = self.shared.metrics.lags.get().own.peak();
-        if lag.saturating_mul(2) + leader.nodes().heartbeat_interval() < self.region_lease
+        if lag.saturating_mul(2) + leader.nodes().heartbeat_interval()
+            < leader.leadership().lease_lengths().granted()
             || (leader.fencing().is_relied_on() && assessment.verdict == Verdict::Healthy.name())
         {
             return;
@@ -188,18 +213,21 @@ impl Assessor {
     }
 
     fn assess_without_leader(&self, now: BootTime) -> Assessment {
-        let AssessorState { last_leader: led, regions, writes_go_on, .. } = self.state().clone();
+        let AssessorState { last_leader: led, regions, writes_go_on, exempt, .. } = self.state().clone();
         let left = led.as_ref().map_or(Duration::ZERO, |(.., at)| (*at + self.region_lease).since(now));
+        // Datanodes get a lengthened lease one after another, so only the setting holds for all of them.
+        let longest_left =
+            self.shared.metrics.lags.get().long_lease.map_or(left, |it| it.remaining(now).max(left));
         let all = format_count(regions, "region");
         let leaderless = now.since(led.as_ref().map_or(self.started, |(.., at)| *at));
         let is_emptied =
             self.shared.metrics.found.current(now).iter().any(|it| it.kind == Kind::InstallationMissing);
+        let stopped = if writes_go_on == Some(true) && left.is_zero() { exempt.count } else { 0 };
         let (verdict, what) = if writes_go_on == Some(true) {
+            let is_settling = leaderless < MAX_UNCONFIRMED && stopped == 0;
             (
-                if leaderless < MAX_UNCONFIRMED { Verdict::Settling } else { Verdict::Unhealthy },
-                format!(
-                    "Fencing mode lets running datanodes write to {all}, but no replica can tell whether they do, and no region can move"
-                ),
+                if is_settling { Verdict::Settling } else { Verdict::Unhealthy },
+                describe_fencing(regions, &exempt, longest_left),
             )
         } else if is_emptied {
             (
@@ -214,13 +242,19 @@ impl Assessor {
                     "Replica {name} has not read the metadata, so it cannot tell whether datanodes write"
                 ),
             )
-        } else if left.is_zero() {
+        } else if longest_left.is_zero() {
             (Verdict::Unhealthy, "All leases have expired, so no region has a writer".to_owned())
         } else {
-            (Verdict::Settling, format!("The leases of {all} last at most another {}", format_duration(left)))
+            (
+                if left.is_zero() { Verdict::Unhealthy } else { Verdict::Settling },
+                format!("The leases of {all} last at most another {}", format_duration(longest_left)),
+            )
         };
-        let unconfirmed =
-            if verdict == Verdict::Settling || writes_go_on == Some(true) { regions } else { 0 };
+        let unconfirmed = if verdict == Verdict::Settling || writes_go_on == Some(true) {
+            regions.saturating_sub(stopped)
+        } else {
+            0
+        };
         Assessment {
             verdict: verdict.name().to_owned(),
             summary: format!("no replica leads. {what}"),
@@ -300,6 +334,7 @@ impl Assessor {
             }
             if now >= count_at {
                 count_at = now + ASSESS_INTERVAL;
+                self.update_exempt();
                 self.assess().await;
             }
             // Record the first leader at once. If it ended before the next poll, the event log would claim
@@ -341,6 +376,17 @@ impl Assessor {
         known.last_leader = led.or(known.last_leader.take());
         if let Some((regions, writes_go_on)) = state {
             (known.regions, known.writes_go_on) = (regions, Some(writes_go_on));
+        }
+    }
+
+    fn update_exempt(&self) {
+        let exempt = match (self.shared.leading(), &self.shared.mirror) {
+            (Some(leader), _) => Some(ExemptRegions::of_leader(&leader)),
+            (None, Some(mirror)) => mirror.with_state(ExemptRegions::of_mirror).map(|(exempt, _)| exempt),
+            (None, None) => None,
+        };
+        if let Some(exempt) = exempt {
+            self.state().exempt = Arc::new(exempt);
         }
     }
 
@@ -407,4 +453,27 @@ impl Assessor {
     fn state(&self) -> MutexGuard<'_, AssessorState> {
         self.state.lock()
     }
+}
+
+/// Describes a cluster in fencing mode that has no leader. `left` is the time for which its leases may still last.
+fn describe_fencing(regions: u64, exempt: &ExemptRegions, left: Duration) -> String {
+    let mut sentences = Vec::new();
+    if exempt.count > 0 {
+        let exempt = exempt.describe();
+        sentences.push(match left.is_zero() {
+            true => format!("Writes to {exempt} have stopped, because their storage does not fence"),
+            false => format!(
+                "Writes to {exempt} stop within {}, because their storage does not fence",
+                format_duration(left)
+            ),
+        });
+    }
+    if exempt.count < regions || exempt.count == 0 {
+        let others =
+            format_count(regions - exempt.count, if exempt.count > 0 { "other region" } else { "region" });
+        sentences.push(format!(
+            "Fencing mode lets running datanodes write to {others}, but no replica can tell whether they do, and no region can move"
+        ));
+    }
+    sentences.join(". ")
 }

@@ -14,7 +14,7 @@ use std::fmt;
 use std::time::Duration;
 
 use metasrv_core::id::Term;
-use metasrv_core::older_leases::{TermEnd, TermNumbers, takeover_wait};
+use metasrv_core::older_leases::{TermEnd, TermNumbers, takeover_wait, unrecorded_wait};
 use metasrv_core::out_of_space::{Reserve, Terms};
 use metasrv_core::timing::Timing;
 use metasrv_proto::admin::{CounterRecord, SpareRecord, TermRecord};
@@ -185,6 +185,31 @@ impl StoredTerms {
         TakeoverWait::Known(takeover_wait(&numbers, Term(term.0.saturating_sub(1)), own))
     }
 
+    /// Returns how long `term` must wait for the leases of terms without a record, as after a rollback of the store. Returns
+    /// zero if there are none.
+    ///
+    /// The record of a restore stands for all earlier terms. The timing `own` may need more time than that restore has waited.
+    pub fn unrecorded_wait(&self, term: Term, own: &Timing) -> Duration {
+        let settled_below =
+            self.numbers().iter().map(|numbers| numbers.settled_below).max().unwrap_or_default();
+        let first = settled_below.max(self.unread.next()).min(term);
+        let wait = unrecorded_wait(own.election_ttl, own.region_lease);
+        if (self.records.range(first..term).count() as u64) < term.0.saturating_sub(first.0) {
+            return wait;
+        }
+        match self.record(first).ok().flatten().map_or(0, |(record, _)| record.restore_waited_ms) {
+            0 => Duration::ZERO,
+            waited => wait.saturating_sub(Duration::from_millis(waited)),
+        }
+    }
+
+    /// Returns whether the record of `term` covers a lease of this length. An undecodable record costs the longest wait.
+    pub fn covers(&self, term: Term, lease: Duration) -> bool {
+        let is_long_enough =
+            |(record, _): (TermRecord, i64)| Duration::from_millis(record.region_lease_ms) >= lease;
+        self.record(term).map_or(true, |found| found.is_some_and(is_long_enough))
+    }
+
     /// Returns a term's record and its mod revision.
     ///
     /// # Errors
@@ -194,11 +219,11 @@ impl StoredTerms {
         Ok(Some((record::decode(stored)?, stored.mod_revision)))
     }
 
-    /// Returns the record of a term that had a leader. Returns `None` for a term that is only reserved, and for
-    /// a record that is missing or corrupt.
+    /// Returns the record of a term that had a leader. Returns `None` for a term that is only reserved or
+    /// that a restore has skipped, and for a record that is missing or corrupt.
     pub fn led_record(&self, term: Term) -> Option<TermRecord> {
         let (record, _) = self.record(term).ok()??;
-        (term <= self.last()).then_some(record)
+        (term <= self.last() && record.restore_waited_ms == 0).then_some(record)
     }
 
     /// Returns the write that stores a term's record.

@@ -21,19 +21,23 @@
 //! **No region has two writers.** The snapshot may route a region to a different node than its current owner.
 //! The raised epochs make the storage treat the new owner as newer. To keep their leases from overlapping,
 //! nothing is granted until the last old lease has expired. The last leader was gone at the second check, but
-//! may have acted as leader for one more election TTL, and its grants last one more region lease. Before it
-//! deletes the mark, the restore waits for the longest such period among the recorded terms and the defaults.
-//! If the store with the current timing settings is lost, the operator supplies the period (`least_wait`).
+//! may have acted as leader for one more election TTL, and its grants last one more region lease. It may have
+//! lengthened that lease after the snapshot. Before it deletes the mark, the restore therefore waits for the
+//! longest lease that the settings of any recorded term allow, and stores that time in a record of the raised term.
+//! A leader whose own settings need more, or that finds no such record, waits before it grants anything. The
+//! operator can also supply a period (`least_wait`).
 //!
 //! **No term, epoch or region id is reused.** `floors.rs` describes which counters are raised, and by how
 //! much.
 
 use std::time::Duration;
 
-use metasrv_base::clock::wall_clock_ms;
+use metasrv_base::clock::{millis, wall_clock_ms};
 use metasrv_base::format::format_count;
+use metasrv_core::id::Term;
+use metasrv_core::older_leases::unrecorded_wait;
 use metasrv_core::time::Clock;
-use metasrv_core::timing::{Timing, grant_wait, takeover_wait};
+use metasrv_core::timing::{Timing, grant_wait};
 use metasrv_proto::admin::{Finding, RestoreFloors, RestoreRecord, TermRecord};
 
 use super::file::Digest;
@@ -99,7 +103,7 @@ pub struct Restore<'a> {
     pub replace: bool,
     /// Id of a different installation that the operator allows the restore to overwrite.
     pub given_up: Option<u64>,
-    /// Election TTL plus region lease that the last leader may have used, in case no term record shows them.
+    /// Election TTL plus the longest region lease that the last leader may have used, in case no term record shows them.
     /// The restore waits at least this long.
     pub least_wait: Duration,
     /// The operator's reason for the restore, recorded in the event log.
@@ -221,10 +225,11 @@ impl Restore<'_> {
                 floors
             }
         };
-        let (target, procedures) =
+        let (mut target, procedures) =
             target(self.keys, self.snapshot, &floors, (mark.record.began_at_ms, self.reason));
-        // Both waits cover leases that other machines time, so both include the margin for clock drift.
-        let wait = self.longest_grant(&there).max(grant_wait(self.least_wait));
+        let skipped = self.record_of_raised_term(&there, floors.term);
+        let wait = Duration::from_millis(skipped.restore_waited_ms);
+        target.insert(self.keys.term_record(Term(floors.term)), record::encode(&skipped));
         let batches = batches(self.keys, &there, &target);
         let of = batches.len();
         for (done, batch) in batches.into_iter().enumerate() {
@@ -308,19 +313,30 @@ impl Restore<'_> {
         self.snapshot.header.high_water_marks.merge(there)
     }
 
-    /// Returns the longest time for which a lease granted before the restore may remain valid.
-    fn longest_grant(&self, there: &Page) -> Duration {
+    /// Returns the record that stands for all terms before the restore. It has their longest settings, and the time for
+    /// which their leases may remain valid.
+    fn record_of_raised_term(&self, there: &Page, term: u64) -> TermRecord {
         let stored = there.records.iter().filter(|record| self.keys.parse_term_record(&record.key).is_some());
         let stored = stored.filter_map(|record| record::decode::<TermRecord>(record).ok());
         let saved = self.snapshot.records.iter().filter(|saved| saved.key.starts_with("term/record/"));
         let saved = saved.filter_map(|saved| decode::<TermRecord>(&saved.key, &saved.value));
-        let waits = stored.chain(saved).map(|term| {
-            takeover_wait(
-                Duration::from_millis(term.election_ttl_ms),
-                Duration::from_millis(term.region_lease_ms),
-            )
+        let (election_ttl_ms, region_lease_ms) = stored.chain(saved).fold((0, 0), |(ttl, lease), it| {
+            let configured =
+                if it.configured_lease_ms > 0 { it.configured_lease_ms } else { it.region_lease_ms };
+            (it.election_ttl_ms.max(ttl), configured.max(lease))
         });
-        waits.fold(Timing::default().takeover_wait(), Duration::max)
+        let wait =
+            unrecorded_wait(Duration::from_millis(election_ttl_ms), Duration::from_millis(region_lease_ms));
+        // The operator's period covers leases that other machines time, so it gets the margin for clock drift too.
+        let wait = wait.max(grant_wait(self.least_wait)).max(Timing::default().takeover_wait());
+        TermRecord {
+            term,
+            election_ttl_ms,
+            region_lease_ms,
+            settled_below: term,
+            restore_waited_ms: millis(wait + Duration::from_nanos(999_999)),
+            ..TermRecord::default()
+        }
     }
 
     /// Writes the restore mark, or takes over an existing one. The process that wrote the old mark can then

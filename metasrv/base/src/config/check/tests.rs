@@ -45,6 +45,7 @@ fn little_is_enough() {
             follower_replace_after: None,
             renewal_lane: true,
             etcd_compaction: false,
+            adaptive_lease: true,
             initial_fencing: false,
             console: Default::default(),
             tls: None,

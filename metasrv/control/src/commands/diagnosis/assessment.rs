@@ -90,7 +90,7 @@ fn summary(cx: &Context, census: &WriterCounts, now: BootTime) -> String {
                  leases last at most another {}",
                 format_duration(led),
                 census.unconfirmed,
-                format_duration(cx.leader.leadership().timing().region_lease.saturating_sub(led)),
+                format_duration(cx.leader.nodes().silence_clock().lease().saturating_sub(led)),
             )
         }
         Verdict::Settling => format!(

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use metasrv_base::conditions::Kind;
+use metasrv_base::fault_table::Situation;
 use metasrv_base::format::{format_count, format_duration};
 use metasrv_core::detector::Health;
 use metasrv_core::failover_brake::BrakeDecision;
@@ -50,6 +51,7 @@ pub fn for_regions(
         held_pools: BTreeSet::new(),
         holds_exited: !failover_holds(cx, None, true, now).is_empty(),
         is_held: false,
+        awaits_old_leases: false,
         faults: Vec::new(),
         targets: TargetSearch::default(),
         quarantined: QuarantinedRegions::default(),
@@ -60,12 +62,22 @@ pub fn for_regions(
             diagnosis.examine(&key, &node, region);
         }
     }
-    let Diagnosis { mut faults, held_pools, is_held, targets, quarantined, .. } = diagnosis;
+    let Diagnosis { mut faults, held_pools, is_held, awaits_old_leases, targets, quarantined, .. } =
+        diagnosis;
     faults.sort_by_key(|fault| matches!(fault.kind, FaultKind::EvacuationHeld { .. }));
     let holds = failover_holds(cx, cx.worst_pool(|pool| held_pools.contains(pool)), false, now);
     let holds = holds.into_iter().filter(|_| is_held);
     let faults = quarantined.into_cause(now).into_iter().chain(faults.into_iter().map(Fault::into_cause));
-    faults.chain(holds).chain(targets.into_causes()).collect()
+    let wait = awaits_old_leases.then(|| unrecorded_leases(cx, now));
+    faults.chain(wait).chain(holds).chain(targets.into_causes()).collect()
+}
+
+fn unrecorded_leases(cx: &Context, now: BootTime) -> Cause {
+    let left = format_duration(cx.leader.leadership().unrecorded_leases_remaining(now));
+    let text = format!(
+        "the metadata was restored, and earlier leases that it does not record may last another {left}"
+    );
+    Situation::UnrecordedLeases.cause(text, &[])
 }
 
 /// The findings of one diagnosis so far.
@@ -79,6 +91,8 @@ struct Diagnosis<'a> {
     holds_exited: bool,
     /// Whether a hold keeps one of the examined regions from moving.
     is_held: bool,
+    /// Whether one of the examined regions waits for leases that the store does not record.
+    awaits_old_leases: bool,
     faults: Vec<Fault>,
     targets: TargetSearch,
     quarantined: QuarantinedRegions,
@@ -91,6 +105,9 @@ impl Diagnosis<'_> {
         self.quarantined.collect(&cx.leader, node, regions, now);
         let fault = if cx.leader.nodes().contact(node, now) != Contact::Heard {
             self.restart(key, node, region).unwrap_or_else(|| self.absence(key, node, region))
+        } else if cx.leader.leases().is_on_hold(node, now) {
+            self.awaits_old_leases = true;
+            return;
         } else if node.regions.get(&region).is_some_and(|route| route.awaits_recovery()) {
             restore_fault(cx, key, region)
         } else if self.quarantined.contains(region) && !node.is_in_doubt(region) {
@@ -162,8 +179,10 @@ impl Diagnosis<'_> {
         let leased_for = match node.is_dead() || leader.fencing().is_relied_on_for(&node.storage) {
             true => Duration::ZERO,
             false => {
-                let own =
-                    node.holder.last_grant().map_or(now, |at| at + leader.leadership().timing().grant_wait());
+                let own = node
+                    .holder
+                    .last_grant()
+                    .map_or(now, |at| at + leader.leadership().lease_lengths().grant_wait());
                 own.max(leader.leadership().old_leases_expired_at()).since(now)
             }
         };
@@ -174,25 +193,23 @@ impl Diagnosis<'_> {
             Some(_) => (Source::CannotStart, Absence::CannotStart),
             None => (Source::Absent, Absence::of_node(node)),
         };
-        let (kind, left) = if start_failure.is_none()
-            && !is_lost
-            && node.holder.newest() != node.holder.current()
-        {
-            (FaultKind::Restarted, Some(leased_for))
-        } else {
-            let is_held = self.holds_apply(key, node);
-            self.is_held |= is_held;
-            self.held_pools.extend(is_held.then(|| node.pool(key)));
-            let can_store = leader.metrics().store_out_of_space.get() == 0
-                && !leader.metrics().found.has(Kind::FailoverRejected, "", now);
-            let regions = self.in_scope(region, node.regions.keys().copied());
-            let moves = self.targets.check(cx, (key, node), regions, source) && !is_held && can_store;
-            let waited_for =
-                if is_lost || node.is_dead() { silence } else { leader.leadership().timing().region_lease };
-            let left = waited_for.saturating_sub(silence).max(leased_for);
-            let sidecar_of = node.sidecar_keyspace(key);
-            (FaultKind::Absent { absence, moves, sidecar_of }, moves.then_some(left))
-        };
+        let (kind, left) =
+            if start_failure.is_none() && !is_lost && node.holder.newest() != node.holder.current() {
+                (FaultKind::Restarted, Some(leased_for))
+            } else {
+                let is_held = self.holds_apply(key, node);
+                self.is_held |= is_held;
+                self.held_pools.extend(is_held.then(|| node.pool(key)));
+                let can_store = leader.metrics().store_out_of_space.get() == 0
+                    && !leader.metrics().found.has(Kind::FailoverRejected, "", now);
+                let regions = self.in_scope(region, node.regions.keys().copied());
+                let moves = self.targets.check(cx, (key, node), regions, source) && !is_held && can_store;
+                let waited_for =
+                    if is_lost || node.is_dead() { silence } else { leader.nodes().silence_clock().lease() };
+                let left = waited_for.saturating_sub(silence).max(leased_for);
+                let sidecar_of = node.sidecar_keyspace(key);
+                (FaultKind::Absent { absence, moves, sidecar_of }, moves.then_some(left))
+            };
         let fault = Fault::new(kind, key, start_failure.unwrap_or_else(|| describe_node(key, node)));
         Fault { regions: node.regions.len(), lasted: Some(silence), left, ..fault }
     }

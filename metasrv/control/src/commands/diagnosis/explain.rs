@@ -199,7 +199,7 @@ fn describe_failover(
     let restarting = cx.settings.restarting_nodes(node.cluster, now);
     let situation = Situation {
         gone: &gone,
-        grant_wait: cx.leader.leadership().timing().grant_wait(),
+        grant_wait: cx.leader.leadership().lease_lengths().grant_wait(),
         old_leases_expired_at: cx.leader.leadership().old_leases_expired_at(),
         storages_refuse: cx.leader.fencing().is_relied_on_for(&entry.storage),
         verdict: &verdict,

@@ -8,6 +8,7 @@ mod balance;
 mod capacity;
 mod followers;
 mod impairment;
+mod long_leases;
 mod machine;
 mod overload;
 mod pools;

@@ -247,7 +247,7 @@ pub(super) async fn prepare(
         list(leader, mailbox, states, rebuild.storages.iter().map(String::as_str).collect()).await?;
     let marked = mark(leader, states, &contents, &rebuild).await;
     if !(rebuild.adoptions.is_empty() && rebuild.ahead_keyspace_ids.is_empty()) {
-        *leased_until = leader.clock().now() + leader.leadership().timing().grant_wait();
+        *leased_until = leader.clock().now() + leader.leadership().lease_lengths().grant_wait();
     }
     marked.map_err(|error| error.to_string())?;
     let mut value = RecoveryRecord {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use metasrv_core::lease::LeadershipLease;
+use metasrv_core::older_leases::unrecorded_wait;
 use metasrv_core::time::BootTime;
 use metasrv_core::timing::{Timing, grant_wait};
 use metasrv_store::store::memory::MemoryStore;
@@ -234,8 +235,11 @@ async fn a_queue_or_terms_that_changed_meanwhile_cost_the_succession_and_not_the
         assert!(store.get(&a.fence.key).await.unwrap().is_none(), "{case}: it is still there");
         assert!(record_of(&store, 1).await.0.resigned, "{case}");
         let (second, _tasks) = successor.lead().await;
-        let expected =
-            if case == "counted" { (Term(8), full_takeover_wait()) } else { (Term(2), grant_wait(LEASE)) };
+        let expected = if case == "counted" {
+            (Term(8), unrecorded_wait(LEASE, LEASE))
+        } else {
+            (Term(2), grant_wait(LEASE))
+        };
         assert_eq!((second.leadership().term(), remaining_wait(&second)), expected, "{case}");
     }
 }
@@ -299,7 +303,8 @@ async fn a_begun_term_that_does_not_fit_is_passed_over() {
         }
         let (second, _tasks) = b.lead().await;
         assert_eq!(second.leadership().term(), Term(if passed { 4 } else { 3 }));
-        assert_eq!(remaining_wait(&second), full_takeover_wait(), "the term in between may have been led");
+        let wait = if passed { unrecorded_wait(LEASE, LEASE) } else { full_takeover_wait() };
+        assert_eq!(remaining_wait(&second), wait, "the term in between may have been led");
         let last = record_of(&store, second.leadership().term().0).await.0;
         assert_eq!(last.region_lease_ms, b.candidate.record.region_lease_ms);
     }

@@ -258,9 +258,10 @@ async fn what_was_reserved_up_to_a_term_that_a_node_has_seen_is_void() {
     first.end();
     a.leave(&store).await;
     let (second, _tasks) = b.lead().await.unwrap();
+    let timing = second.leadership().timing();
     assert_eq!(
         (second.leadership().term(), takeover_wait(&second)),
-        (Term(4), second.leadership().timing().takeover_wait())
+        (Term(4), metasrv_core::older_leases::unrecorded_wait(timing.election_ttl, timing.region_lease))
     );
 }
 

@@ -61,11 +61,20 @@ async fn poll_votes(
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         if answers.has_changed().unwrap_or_default()
-            && let Some(ProbeReply { received_at: came_at, term: Some(term), disrupted_for, lag }) =
-                *answers.borrow_and_update()
+            && let Some(ProbeReply {
+                received_at: came_at,
+                term: Some(term),
+                disrupted_for,
+                lag,
+                verdict,
+                long_lease,
+            }) = *answers.borrow_and_update()
         {
             standby.record_reply(term, came_at, lag);
-            standby.disruption.lock().inherit(disrupted_for, came_at);
+            standby.metrics.lags.update(|lags| lags.long_lease = long_lease.or(lags.long_lease));
+            let mut disruption = standby.disruption.lock();
+            disruption.inherit(disrupted_for, came_at);
+            disruption.record_leaders_verdict(verdict);
         }
         let opinion = standby.opinion(leader.term);
         if !opinion.suspects {

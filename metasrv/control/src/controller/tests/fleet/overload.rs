@@ -9,7 +9,7 @@ use super::machine::{Spec, key};
 use super::world::{Installation, ROUND, World, sleep, sources};
 
 /// Lets `seconds` pass, in which the leader measures this lag.
-async fn lag_for(world: &World, lag_ms: u64, seconds: u64) {
+pub(super) async fn lag_for(world: &World, lag_ms: u64, seconds: u64) {
     for _ in 0..seconds * 10 {
         world
             .leader()
@@ -20,7 +20,7 @@ async fn lag_for(world: &World, lag_ms: u64, seconds: u64) {
     }
 }
 
-fn freeze(world: &World, id: u64, is_frozen: bool) {
+pub(super) fn freeze(world: &World, id: u64, is_frozen: bool) {
     world.machine(id, |it| (it.is_frozen, it.is_port_silent) = (is_frozen, is_frozen));
 }
 
@@ -38,7 +38,7 @@ async fn a_leader_that_is_behind_sheds_until_it_has_kept_up() {
     assert_eq!(pace(), (1_000, true, 0));
     lag_for(&world, 300, 1).await;
     lag_for(&world, 0, 9).await;
-    assert_eq!(pace(), (2_000, false, 6));
+    assert_eq!(pace(), (2_500, false, 7));
     lag_for(&world, 0, 2).await;
     assert_eq!(pace(), (1_000, true, 0));
 }

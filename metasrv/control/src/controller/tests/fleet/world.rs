@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use metasrv_base::clock::VirtualClock;
 use metasrv_base::conditions::Kind;
+use metasrv_base::lag::LongLease;
 use metasrv_base::peer::PeerConnector;
 use metasrv_core::id::{ClusterId, Fence, Incarnation, NodeId, RegionId};
 use metasrv_core::lease::LeadershipLease;
@@ -46,6 +47,8 @@ pub(super) enum Installation {
 pub(super) struct World {
     pub store: Arc<MemoryStore>,
     pub machines: Arc<Machines>,
+    /// The long lease that the next leader has heard of as a standby.
+    pub known_lease: Option<LongLease>,
     pushers: Arc<Pushers>,
     processes: BTreeMap<u64, (JoinHandle<()>, PusherId, ReplacementReceiver)>,
     started: u64,
@@ -85,8 +88,15 @@ impl World {
             load_of: Mutex::new(|_| 0),
         });
         let (pushers, processes) = (Arc::default(), BTreeMap::new());
-        let mut world =
-            World { store, machines, pushers, processes, started: 0, _leader_tasks: JoinSet::new() };
+        let mut world = World {
+            store,
+            machines,
+            known_lease: None,
+            pushers,
+            processes,
+            started: 0,
+            _leader_tasks: JoinSet::new(),
+        };
         world.change_leader().await;
         specs.into_iter().zip(1..).for_each(|(spec, id)| world.start(id, spec));
         sleep(7).await;
@@ -118,6 +128,7 @@ impl World {
             peers: PeerConnector::new(Dialer::over(Arc::new(Ports(Arc::clone(&self.machines))))),
             ..Candidate::fresh(record, self.store.clone(), keys())
         };
+        candidate.metrics.lags.update(|lags| lags.long_lease = self.known_lease);
         let lease = Arc::new(LeadershipLease::new(BootTime::MAX, Duration::from_secs(5)));
         let prepared = take_over(candidate, Fence { key: fence, create_revision }, lease, None).await;
         let (leader, tasks) = crate::lead(prepared.unwrap_or_else(|error| panic!("{error}")), self.now());
