@@ -104,13 +104,15 @@ impl AdminCaller {
     {
         let started = Instant::now();
         let mut stale: Option<T> = None;
-        let call = &call;
+        // These responses name no installation, so the only learned replica to trust is the current leader.
+        let (call, configured) = (&call, self.client.peers());
+        let leader = self.client.leader().map(|leader| leader.addr).filter(|addr| !configured.contains(addr));
         let ask = |addr| async move {
             let left = self.limit.saturating_sub(started.elapsed());
             (addr, self.send_to_replica(left, what, addr, call).await)
         };
         let mut asked = FuturesUnordered::new();
-        let mut peers = self.client.peers().iter().map(String::as_str);
+        let mut peers = configured.iter().chain(&leader).map(String::as_str);
         let (mut said, mut lost) = (Vec::new(), Vec::new());
         loop {
             let next = peers.next().map(|addr| asked.push(ask(addr)));
@@ -226,7 +228,9 @@ impl AdminCaller {
     {
         let lent = self.client.channels().get(addr).map_err(ReplicaCallError::NoResponse)?;
         let answer = tokio::time::timeout(limit, call(lent.channel.clone())).await;
-        if !matches!(answer, Ok(Ok(_))) {
+        // A refusal shows that the connection works. After an eviction, a heartbeat stream would keep it, and the pool would open
+        // a second one, whose failure nothing detects.
+        if !answer.as_ref().is_ok_and(|answer| answer.as_ref().err().is_none_or(sent_by_peer)) {
             self.client.channels().evict(&lent);
         }
         match answer {

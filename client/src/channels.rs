@@ -156,6 +156,11 @@ impl ChannelPool {
         }
     }
 
+    /// Removes the connection to `addr` from the pool, whichever it is.
+    pub(crate) fn evict_address(&self, addr: &str) {
+        self.cached.lock().unwrap_or_else(PoisonError::into_inner).by_address.remove(addr);
+    }
+
     fn endpoint(&self, addr: &str) -> Result<Endpoint, ClientError> {
         let failed = |why: String| ClientError::Transport { addr: addr.to_owned(), why };
         let authority = parse_address(addr).map_err(failed)?;

@@ -15,6 +15,7 @@ use crate::inspection::InspectionClient;
 use crate::keyspaces::KeyspacesClient;
 use crate::lag::ObservedLag;
 use crate::operations::OperationsClient;
+use crate::replicas::LearnedReplicas;
 
 /// The address and term of a metasrv leader.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -57,8 +58,11 @@ struct DiscoveryState {
     standby: Option<String>,
     /// The leader whose connection broke. Cleared by the one attempt to reconnect to it.
     disconnected: Option<Leader>,
+    /// The leader whose stream fell silent. Cleared by the next attempt to open a stream.
+    silent: Option<Leader>,
     /// Whether the last discovery round found that there is no leader.
     leaderless: bool,
+    learned: LearnedReplicas,
 }
 
 impl MetaClient {
@@ -125,6 +129,12 @@ impl MetaClient {
     /// Returns the addresses of the configured replicas as `host:port`, without duplicates.
     pub fn peers(&self) -> &[String] {
         &self.inner.peers
+    }
+
+    /// Returns the addresses of the configured replicas, followed by those of recent leaders and their successors.
+    #[doc(hidden)]
+    pub fn replicas(&self) -> Vec<String> {
+        self.with_discovery(|known| known.learned.after(self.peers()))
     }
 
     /// Returns the cached leader without contacting a replica. [`MetaClient::find_leader`] discovers the
@@ -194,7 +204,7 @@ impl MetaClient {
         self.with_discovery(|known| {
             let believable = term >= known.highest_term;
             if believable {
-                known.set_leader(Leader { addr, term });
+                known.set_leader(Leader { addr, term }, self.peers());
             }
             believable
         })
@@ -224,6 +234,9 @@ impl MetaClient {
             let news = known.standby.as_deref() != Some(addr);
             if news {
                 known.standby = Some(addr.to_owned());
+                known.learned.record(addr, self.peers());
+                // A long series of standbys must not displace the leader.
+                known.leader.iter().for_each(|leader| known.learned.record(&leader.addr, self.peers()));
             }
             news
         })
@@ -247,6 +260,11 @@ impl MetaClient {
     /// cached again.
     pub(crate) fn take_disconnected(&self) -> Option<Leader> {
         self.with_discovery(|known| known.disconnected.take().filter(|_| known.leader.is_none()))
+    }
+
+    /// Replaces the leader whose stream fell silent, and returns the previous one.
+    pub(crate) fn replace_silent(&self, leader: Option<Leader>) -> Option<Leader> {
+        self.with_discovery(|known| std::mem::replace(&mut known.silent, leader))
     }
 
     /// Takes the address of the designated successor, and returns it with the leader that failed. Returns
@@ -274,7 +292,7 @@ impl MetaClient {
     }
 
     pub(crate) fn set_leader(&self, leader: Leader) {
-        self.with_discovery(|known| known.set_leader(leader));
+        self.with_discovery(|known| known.set_leader(leader, self.peers()));
     }
 
     /// Builds the header for a heartbeat or `AskLeader` request.
@@ -381,10 +399,11 @@ impl MetaClient {
 }
 
 impl DiscoveryState {
-    fn set_leader(&mut self, leader: Leader) {
+    fn set_leader(&mut self, leader: Leader, configured: &[String]) {
         self.highest_term = self.highest_term.max(leader.term);
         if self.leader.as_ref() != Some(&leader) {
             info!(leader = leader.addr, term = leader.term, "found the metasrv leader");
+            self.learned.record(&leader.addr, configured);
             self.leader = Some(leader);
         }
     }

@@ -1,6 +1,7 @@
 //! Leader discovery, and the connection to the standby that is next to lead.
 //!
-//! Discovery queries the replicas in random order. The next query starts after a short delay, or as soon as
+//! Discovery queries the configured and the [learned](crate::replicas) replicas in random order.
+//! The next query starts after a short delay, or as soon as
 //! one fails, and earlier queries keep running. A slow or dead replica therefore costs only that delay, not a
 //! full timeout.
 //!
@@ -71,7 +72,7 @@ impl MetaClient {
     /// # Errors
     /// [`ClientError::NoLeader`] or [`ClientError::NobodyReachable`].
     pub async fn ask_leader(&self) -> Result<Leader, ClientError> {
-        let found = self.run_discovery_round(self.peers().to_vec(), self.failed_leader()).await;
+        let found = self.run_discovery_round(self.replicas(), self.failed_leader()).await;
         self.set_leaderless(matches!(found, Err(ClientError::NoLeader { .. })));
         self.set_leader(found.clone()?);
         found
@@ -123,7 +124,7 @@ impl MetaClient {
 
     /// Returns the replicas other than `present` in random order, or the only replica.
     fn other_replicas(&self, present: &Leader) -> Vec<String> {
-        let mut others = self.peers().to_vec();
+        let mut others = self.replicas();
         if others.len() > 1 {
             others.retain(|peer| *peer != present.addr);
         }
@@ -257,6 +258,20 @@ impl MetaClient {
         if let (_, DiscoveryReply::Unreachable(why)) = self.query_with_timeout(peer.to_owned(), 0).await {
             debug!(peer, why, "could not connect to the standby that is next in line");
         }
+    }
+
+    /// Returns whether a replica of this client's installation responds at `peer`. The query uses a new connection, as a
+    /// restarted process would.
+    pub(crate) async fn has_replica_at(&self, peer: &str) -> bool {
+        let query = async {
+            let request =
+                AskLeaderRequest { header: Some(self.request_header()), ..AskLeaderRequest::default() };
+            let channel = self.channels().connect(peer).await.ok()?;
+            let header = HeartbeatClient::new(channel).ask_leader(request).await.ok()?.into_inner().header;
+            self.check_installation(peer, header.map_or(0, |header| header.installation)).ok()
+        };
+        let limit = self.config().timeouts.connect + self.ask_timeout() + self.lag().leaders_deadline();
+        matches!(tokio::time::timeout(limit, query).await, Ok(Some(())))
     }
 
     async fn query_replica(&self, peer: &str, failed_term: u64) -> DiscoveryReply {

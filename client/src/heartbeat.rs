@@ -35,15 +35,17 @@ impl MetaClient {
     /// # Errors
     /// Fails within the `handshake` timeout, or earlier if another replica becomes leader. The timeout is longer
     /// in a large fleet, and if earlier responses were slow or missing. After a failure, the next call follows the replica's redirect,
-    /// or discovers the leader again. In a large fleet, it retries the same leader after a timeout.
+    /// or discovers the leader again. After a timeout, it also tries a new connection to the same leader.
     pub async fn heartbeat(
         &self,
         mut handshake: HeartbeatRequest,
     ) -> Result<(HeartbeatSender, HeartbeatStream), ClientError> {
+        let (silent, mut retry) = (self.replace_silent(None), None);
         let leader = match self.leader() {
             Some(leader) => leader,
             None => match self.guess_leader().await {
                 Some((successor, failed_term)) => {
+                    retry = silent.filter(|it| it.addr != successor.addr).map(|it| (it, handshake.clone()));
                     handshake.failed_term = failed_term;
                     successor
                 }
@@ -55,9 +57,14 @@ impl MetaClient {
         let opened = tokio::select! {
             biased;
             opened = self.open_stream(&leader, &lent, handshake) => opened,
+            Some(opened) = self.retry_silent_leader(retry) => {
+                // Whatever has cut the stream may have cut the idle connection to the standby too.
+                self.channels().evict(&lent);
+                return Ok(opened);
+            }
             () = tokio::time::sleep(limit) => {
                 let why = format!("no response to the handshake within {limit:?}");
-                return Err(self.abandon_stream(&leader, &lent, why));
+                return Err(self.abandon_stream(&leader, why));
             }
             other = self.wait_for_other_leader(&leader) => {
                 self.channels().evict(&lent);
@@ -68,6 +75,18 @@ impl MetaClient {
             self.handle_stream_error(error, &leader, &lent);
         }
         opened
+    }
+
+    /// Sends the handshake to a leader whose stream fell silent, on a new connection. A firewall that has lost its state
+    /// drops the packets of existing connections only.
+    async fn retry_silent_leader(
+        &self,
+        retry: Option<(Leader, HeartbeatRequest)>,
+    ) -> Option<(HeartbeatSender, HeartbeatStream)> {
+        let (leader, handshake) = retry?;
+        let lent = self.channels().get(&leader.addr).ok()?;
+        let opened = Box::pin(self.open_stream(&leader, &lent, handshake)).await;
+        opened.inspect_err(|_| self.channels().evict(&lent)).ok()
     }
 
     async fn open_stream(
@@ -113,15 +132,17 @@ impl MetaClient {
         Ok((sender, stream))
     }
 
-    /// Evicts the connection of a stream that has timed out, and returns the stream's error.
+    /// Evicts the connection to the leader after a stream has timed out, and returns the stream's error. The pool may have
+    /// another connection than the stream's, which is no more likely to work.
     ///
     /// If the leader has set a response deadline, the node retries that leader and polls the standbys meanwhile. Discovery
     /// would wait at standbys that may be overloaded too, and a leader that has caught up would count that time as silence.
-    pub(crate) fn abandon_stream(&self, leader: &Leader, lent: &PooledChannel, why: String) -> ClientError {
+    pub(crate) fn abandon_stream(&self, leader: &Leader, why: String) -> ClientError {
         self.lag().record_timeout();
-        self.channels().evict(lent);
+        self.channels().evict_address(&leader.addr);
         if !self.lag().has_leaders_deadline() {
             self.forget_leader(leader);
+            self.replace_silent(Some(leader.clone()));
         }
         ClientError::Transport { addr: leader.addr.clone(), why }
     }
@@ -256,12 +277,7 @@ impl HeartbeatStream {
 
     /// Returns a monitor that detects when this stream's leader stops responding.
     pub fn suspicion(&self) -> Suspicion {
-        Suspicion::new(
-            self.client.clone(),
-            self.leader.clone(),
-            self.connection.clone(),
-            self.unanswered.clone(),
-        )
+        Suspicion::new(self.client.clone(), self.leader.clone(), self.unanswered.clone())
     }
 
     async fn receive(&mut self) -> Result<HeartbeatResponse, ClientError> {

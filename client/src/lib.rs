@@ -83,6 +83,7 @@ mod process_end;
 mod read;
 mod recover;
 mod registration;
+mod replicas;
 mod retry;
 mod route_cache;
 mod route_hints;

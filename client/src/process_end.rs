@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use crate::client::{Leader, MetaClient};
-use crate::error::{ClientError, describe};
+use crate::error::{ClientError, describe, sent_by_peer};
 
 /// Metadata key in which a standby returns the leader's address.
 const LEADER_KEY: &str = "metasrv-leader";
@@ -155,7 +155,7 @@ impl MetaClient {
         S: Fn(SupervisorClient<Channel>) -> F,
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        let channels = self.peers().iter().filter_map(|peer| self.channels().get(peer).ok());
+        let channels = self.replicas().into_iter().filter_map(|peer| self.channels().get(&peer).ok());
         let sent: Vec<F> = channels.map(|lent| (call.send)(SupervisorClient::new(lent.channel))).collect();
         // Only the leader's response matters, and the caller keeps retrying to get it.
         let _ = tokio::time::timeout(self.config().timeouts.ask, join_all(sent)).await;
@@ -194,7 +194,7 @@ impl MetaClient {
             }
             Ok(Err(status)) => {
                 self.forget_leader(&leader);
-                if status.code() != Code::FailedPrecondition {
+                if !sent_by_peer(&status) {
                     self.channels().evict(&lent);
                 }
                 Err(self.classify_rejection(&leader, &status))

@@ -67,7 +67,7 @@ impl RouteCacheWatcher {
         let mut going_on = ResumePolicy::IfFresh;
         loop {
             if round.is_empty() {
-                round = self.client.peers().to_vec();
+                round = self.client.replicas();
                 round.shuffle(&mut rand::rng());
             }
             let Some(peer) = round.pop() else { return };
@@ -86,7 +86,7 @@ impl RouteCacheWatcher {
             if began.elapsed() >= STABLE_STREAM_TIME {
                 waits.reset();
                 // Try the other replicas first, and the one that just ended last.
-                round = self.client.peers().iter().filter(|other| **other != peer).cloned().collect();
+                round = self.client.replicas().into_iter().filter(|other| *other != peer).collect();
                 round.shuffle(&mut rand::rng());
                 round.insert(0, peer);
             } else if round.is_empty() {

@@ -58,7 +58,8 @@ pub struct NodeSession<N> {
     waits: BackOffWaits,
 }
 
-/// Both halves of a stream to a deposed leader. They stay open until the new leader has accepted a stream.
+/// Both halves of a stream to a leader that is deposed or silent. They stay open until a leader has accepted the next stream.
+/// A leader that is only slow answers the queued heartbeats long before it answers a new handshake.
 struct AbandonedStream {
     _sender: HeartbeatSender,
     _receiving: ReceiveTask,
@@ -90,7 +91,8 @@ impl<N: SessionNode> NodeSession<N> {
                     let (is_urgent, schedule) = (self.node.is_urgent(), self.schedule);
                     stream.rest(move |accepted| reconnect_delay(is_urgent(), schedule, accepted));
                     let (error, halves) = self.run_stream(sender, stream).await;
-                    left = matches!(error, ClientError::LeaderChanged { .. }).then_some(halves);
+                    left = matches!(error, ClientError::LeaderChanged { .. } | ClientError::Transport { .. })
+                        .then_some(halves);
                     // Reconnect at once if the error identifies the new leader.
                     let wait = match error.names_leader() {
                         true => Duration::ZERO,

@@ -8,7 +8,7 @@
 //! | trusted | the oldest unanswered request passes the deadline | suspected |
 //! | suspected | that request is answered | trusted |
 //! | suspected | a replica names a leader with a higher term | the client switches to that leader at once |
-//! | suspected | the silence limit passes | the client closes the stream, and opens the next one on a new connection |
+//! | suspected | the silence limit passes | the client abandons the stream, and opens the next one on a new connection |
 //!
 //! The deadline can be short, because a suspicion costs only a few queries to mostly idle standbys. TCP would
 //! take minutes to detect a hung leader. HTTP/2 keep-alive may never detect it, because the connection can
@@ -23,12 +23,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info};
 
-use crate::channels::PooledChannel;
 use crate::client::{Leader, MetaClient};
 use crate::error::ClientError;
 use crate::lag::ObservedLag;
 
-/// Minimum silence before a stream is closed, even with a short heartbeat interval. A new stream costs the
+/// Minimum silence before a stream is abandoned, even with a short heartbeat interval. A new stream costs the
 /// leader more than a response does.
 const MIN_SILENCE_LIMIT: Duration = Duration::from_secs(1);
 
@@ -37,18 +36,12 @@ const MIN_SILENCE_LIMIT: Duration = Duration::from_secs(1);
 pub struct Suspicion {
     client: MetaClient,
     leader: Leader,
-    connection: PooledChannel,
     unanswered: UnansweredRequests,
 }
 
 impl Suspicion {
-    pub(crate) fn new(
-        client: MetaClient,
-        leader: Leader,
-        lent: PooledChannel,
-        unanswered: UnansweredRequests,
-    ) -> Suspicion {
-        Suspicion { client, leader, connection: lent, unanswered }
+    pub(crate) fn new(client: MetaClient, leader: Leader, unanswered: UnansweredRequests) -> Suspicion {
+        Suspicion { client, leader, unanswered }
     }
 
     /// Returns the send time of the latest answered request, or `None` before the first response.
@@ -65,6 +58,7 @@ impl Suspicion {
         loop {
             let sent = self.unanswered.wait_for_oldest().await;
             let patience = SilenceTimeouts::new(self.client.config().timeouts.response, interval);
+            let patience = patience.within(self.unanswered.lease(), interval);
             let patience = patience.lengthened(self.client.lag());
             sleep_until(sent + patience.deadline).await;
             if self.unanswered.oldest() != Some(sent) {
@@ -94,7 +88,7 @@ impl Suspicion {
                         "disconnecting from an unresponsive metasrv leader"
                     );
                     let why = format!("the leader has not responded for {:.1?}", sent.elapsed());
-                    return self.client.abandon_stream(&self.leader, &self.connection, why);
+                    return self.client.abandon_stream(&self.leader, why);
                 }
             }
         }
@@ -106,7 +100,7 @@ impl Suspicion {
 struct SilenceTimeouts {
     /// Time after which the leader is suspected.
     deadline: Duration,
-    /// Time after which the stream is closed, even if no leader with a higher term was found.
+    /// Time after which the stream is abandoned, even if no leader with a higher term was found.
     limit: Duration,
 }
 
@@ -119,6 +113,15 @@ impl SilenceTimeouts {
     fn new(configured: Duration, interval: Duration) -> SilenceTimeouts {
         let limit = interval.saturating_mul(2).max(MIN_SILENCE_LIMIT);
         SilenceTimeouts { deadline: configured.min(interval / 2), limit }
+    }
+
+    /// Shortens the limit to half of the time that a region `lease` lasts beyond the unanswered heartbeat. The leader can
+    /// lengthen the interval to two fifths of the lease, which would then expire before the limit.
+    fn within(self, lease: Option<Duration>, interval: Duration) -> SilenceTimeouts {
+        // A leader never sets an interval above half of its lease.
+        let lease = lease.filter(|lease| *lease / 2 >= interval);
+        let spare = lease.map_or(Duration::MAX, |lease| lease.saturating_sub(interval) / 2);
+        SilenceTimeouts { limit: self.limit.min(spare).max(MIN_SILENCE_LIMIT), ..self }
     }
 
     fn lengthened(self, lag: &ObservedLag) -> SilenceTimeouts {
@@ -142,6 +145,8 @@ struct UnansweredState {
     waiting: VecDeque<(u64, Instant)>,
     /// Send time of the latest answered request.
     accepted: Option<Instant>,
+    /// Length of the latest region lease.
+    lease: Option<Duration>,
 }
 
 impl UnansweredRequests {
@@ -170,6 +175,8 @@ impl UnansweredRequests {
             number => number,
         };
         self.0.send_if_modified(|tally| {
+            let lease = response.region_lease.as_ref().filter(|lease| lease.lease_ms > 0);
+            tally.lease = lease.map(|lease| Duration::from_millis(lease.lease_ms)).or(tally.lease);
             let before = tally.waiting.len();
             while let Some((_, sent)) =
                 tally.waiting.front().copied().filter(|(waiting, _)| *waiting <= number)
@@ -189,6 +196,10 @@ impl UnansweredRequests {
     /// Returns the send time of the latest answered request.
     pub(crate) fn accepted(&self) -> Option<Instant> {
         self.0.borrow().accepted
+    }
+
+    fn lease(&self) -> Option<Duration> {
+        self.0.borrow().lease
     }
 
     /// Waits until there is an unanswered request, and returns the send time of the oldest one.
@@ -239,6 +250,16 @@ mod tests {
             let [configured, interval, deadline, limit] =
                 [configured, interval, deadline, limit].map(Duration::from_millis);
             assert_eq!(SilenceTimeouts::new(configured, interval), SilenceTimeouts { deadline, limit });
+        }
+    }
+
+    #[test]
+    fn a_silent_stream_is_closed_while_the_lease_lasts() {
+        for (lease, interval, limit) in
+            [(5_000, 1_000, 2_000), (5_000, 2_000, 1_500), (20_000, 8_000, 6_000), (1_000, 500, 1_000)]
+        {
+            let [lease, interval, limit] = [lease, interval, limit].map(Duration::from_millis);
+            assert_eq!(SilenceTimeouts::new(interval, interval).within(Some(lease), interval).limit, limit);
         }
     }
 

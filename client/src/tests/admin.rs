@@ -249,3 +249,17 @@ async fn without_a_leader_or_anybody_the_error_says_so() {
     let error = admin([reserved_addr().as_str()], SHORT).list_members().await.expect_err("nobody");
     assert!(matches!(error, ClientError::NobodyReachable { .. }), "{error}");
 }
+
+#[tokio::test]
+async fn only_a_failed_connection_is_evicted() {
+    let (fake, script) = replica(Does::Answers).await;
+    let (addr, client) = (fake.addr.clone(), client_with([fake.addr.as_str()], Role::Frontend, |_| {}));
+    for code in [Code::NotFound, Code::PermissionDenied, Code::FailedPrecondition, Code::Unavailable] {
+        *script.does.lock().unwrap() = Does::Says(code);
+        client.admin().nodes_seen_by(&addr).await.expect_err("a refusal");
+        assert!(client.channels().contains(&addr), "{code:?}");
+    }
+    let absent = reserved_addr();
+    client.admin().nodes_seen_by(&absent).await.expect_err("no connection");
+    assert!(!client.channels().contains(&absent));
+}

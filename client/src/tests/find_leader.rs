@@ -228,3 +228,42 @@ async fn another_installation_is_refused_by_all_clones() {
     client.ask_leader().await.expect("the first one that answers");
     assert_ne!(client.clone().installation(), 0);
 }
+
+/// Returns a client that has learned of a leader from its only configured replica, which is now gone.
+async fn with_replaced_replica() -> (MetaClient, FakeMetasrv) {
+    let (old, new) = (FakeMetasrv::start().await, FakeMetasrv::start().await);
+    for replica in [&old, &new] {
+        replica.set_installation(7);
+        replica.set_leader(Some((&new.addr, 2)));
+    }
+    let client = client([old.addr.as_str()]);
+    assert_eq!(client.ask_leader().await.expect("a leader"), leader(&new.addr, 2));
+    old.kill();
+    client.forget_leader(&leader(&new.addr, 2));
+    (client, new)
+}
+
+#[tokio::test]
+async fn a_leader_and_its_successor_are_found_after_the_configured_replicas_are_gone() {
+    let (client, new) = with_replaced_replica().await;
+    assert_eq!(client.ask_leader().await.expect("a leader"), leader(&new.addr, 2));
+
+    let next = FakeMetasrv::start().await;
+    next.set_installation(7);
+    next.set_leader(Some((&next.addr, 3)));
+    client.set_standby(&next.addr);
+    client.forget_leader(&leader(&new.addr, 2));
+    new.kill();
+    assert_eq!(client.find_leader(Duration::from_secs(20)).await.expect("a leader"), leader(&next.addr, 3));
+    assert_eq!(client.peers().len(), 1, "the configured addresses stay as they are");
+}
+
+#[tokio::test]
+async fn a_learned_address_that_another_installation_has_taken_is_refused() {
+    let (client, new) = with_replaced_replica().await;
+    new.set_installation(8);
+    new.set_leader(Some((&new.addr, 9)));
+    let error = client.ask_leader().await.expect_err("no leader of this installation");
+    assert!(error.to_string().contains("another metasrv installation"), "{error}");
+    assert_eq!((client.leader(), client.installation(), client.highest_term()), (None, 7, 2));
+}

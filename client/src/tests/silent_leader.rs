@@ -113,9 +113,8 @@ async fn deadline_and_limit_count_from_the_oldest_unanswered_request() {
     let client = client_with([reserved_addr().as_str()], Role::Datanode, |_| {});
     let unanswered = UnansweredRequests::new();
     let leader = Leader { addr: "127.0.0.1:9".to_owned(), term: 3 };
-    let lent = client.channels().get(&leader.addr).expect("an address");
     client.hint(&leader.addr, 3);
-    let suspicion = Suspicion::new(client.clone(), leader, lent, unanswered.clone());
+    let suspicion = Suspicion::new(client.clone(), leader, unanswered.clone());
     let second = Duration::from_secs(1);
     let task = tokio::spawn(async move { suspicion.confirmed(second).await });
     let requests = async {
@@ -135,6 +134,31 @@ async fn deadline_and_limit_count_from_the_oldest_unanswered_request() {
     let after = sent.elapsed();
     assert!(after >= 2 * second && after < 2 * second + Duration::from_millis(10), "{after:?}");
     assert_eq!((client.suspicions(), client.leader()), (1, None), "who leads is asked anew");
+}
+
+/// Checks that the next stream opens on a new connection to the same leader, although the standby is silent too.
+#[tokio::test]
+async fn a_silent_leader_gets_a_new_connection_beside_the_standby() {
+    let (mut leader, mut standby) = (FakeMetasrv::start().await, FakeMetasrv::start().await);
+    standby.set_leader(Some((&leader.addr, 1)));
+    let client = client([leader.addr.as_str(), &standby.addr]);
+    let (mut sender, stream, _theirs) = opened(&client, &mut leader, 1).await;
+    client.set_standby(&standby.addr);
+    client.warm_connection(&standby.addr).await;
+    client.channels().reopen(&leader.addr).await.expect("a second connection");
+    sender.send(HeartbeatRequest::default()).await.expect("sent");
+    within("the stream is closed", stream.suspicion().confirmed(Duration::from_millis(100))).await;
+    assert!(!client.channels().contains(&leader.addr), "the second connection may be dead too");
+
+    let serve = async {
+        let (unanswered, mut theirs) = (standby.stream().await, leader.stream().await);
+        let request = theirs.request().await;
+        theirs.acknowledge(&request, 1).await;
+        (unanswered, theirs)
+    };
+    let (opened, _streams) = tokio::join!(client.heartbeat(HeartbeatRequest::default()), serve);
+    assert_eq!(opened.expect("the leader accepts").1.leader().addr, leader.addr);
+    assert!(!client.channels().contains(&standby.addr));
 }
 
 /// Checks that a node in a large fleet retries a silent leader without discovery, and still finds its successor.

@@ -34,6 +34,9 @@ const CHANGE_BATCH_DELAY: Duration = Duration::from_millis(20);
 /// no write waits for their reports.
 const FOLLOWER_REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
+/// Maximum length of the reported addresses. A character has up to four bytes, and metasrv accepts 1,024 bytes.
+const MAX_ADDRESSES_CHARS: usize = 256;
+
 /// Applies the heartbeat interval that metasrv sets in a response.
 pub(crate) struct HeartbeatConfigHandler {
     pub(crate) interval: watch::Sender<Duration>,
@@ -74,7 +77,7 @@ pub(crate) struct DatanodeSession {
     followers_reported_at: Option<Instant>,
     /// The kind and cause of the connection error that was last logged as a warning.
     last_logged_error: Option<(Discriminant<ClientError>, String)>,
-    /// The UDP renewal task, which is aborted when the stream ends.
+    /// The UDP renewal task. It outlasts its stream while the leader renews the leases, until the next stream opens.
     udp_task: JoinSet<()>,
 }
 
@@ -159,8 +162,16 @@ impl DatanodeSession {
             node_epoch: self.shared.node_epoch.load(Ordering::Acquire),
             incarnation_nonce: self.shared.nonce,
             awaits_readiness: self.shared.keeper.health.awaits_readiness(),
+            dead_addresses: self.dead_addresses(),
             ..HeartbeatRequest::default()
         }
+    }
+
+    fn dead_addresses(&self) -> String {
+        if !self.shared.has_dead_addresses.load(Ordering::Relaxed) {
+            return String::new();
+        }
+        self.shared.client.peers().join(",").chars().take(MAX_ADDRESSES_CHARS).collect()
     }
 }
 
@@ -242,6 +253,7 @@ impl SessionNode for DatanodeSession {
         self.shared.streams.fetch_add(1, Ordering::Relaxed);
         let leader = stream.leader();
         tracing::info!(leader = leader.addr, term = leader.term, "heartbeat stream opened");
+        self.udp_task = JoinSet::new();
         let lane_interval = stream.lane().map(|(offer, term)| {
             let (sender, interval_ms) = watch::channel(offer.interval_ms);
             let renewer = UdpRenewer::new(Arc::clone(&self.shared), &offer, term);
@@ -286,7 +298,6 @@ impl SessionNode for DatanodeSession {
     }
 
     fn lost(&mut self, error: &ClientError, next_after: Option<Duration>) -> ControlFlow<String> {
-        self.udp_task = JoinSet::new();
         self.shared.has_stream.store(false, Ordering::Relaxed);
         // Reconnects are attempted several times a second, so warn only when the cause changes.
         let why = if let ClientError::NobodyReachable { why } = error { why.clone() } else { String::new() };
@@ -312,6 +323,7 @@ impl SessionNode for DatanodeSession {
                 ControlFlow::Continue(())
             }
             ClientError::StaleIncarnation { message, .. } | ClientError::Superseded { message } => {
+                self.udp_task = JoinSet::new();
                 ControlFlow::Break(message.clone())
             }
             _ => ControlFlow::Continue(()),

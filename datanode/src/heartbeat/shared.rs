@@ -35,6 +35,8 @@ pub(crate) struct HeartbeatState {
     pub(crate) udp_enabled: AtomicBool,
     /// Whether a heartbeat stream is open.
     pub(crate) has_stream: AtomicBool,
+    /// Whether none of the configured addresses leads to a replica.
+    pub(crate) has_dead_addresses: AtomicBool,
     /// The latest reason why a replica has not accepted this datanode's installation.
     pub(crate) rejection: Mutex<Option<Rejection>>,
     pub(crate) served: ServedReports,

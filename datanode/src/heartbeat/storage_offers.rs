@@ -45,7 +45,7 @@ pub(crate) async fn run(shared: Arc<HeartbeatState>) {
         if !std::mem::replace(&mut was_alone, is_alone) || !is_alone || shared.client.installation() == 0 {
             continue;
         }
-        leaders.extend(shared.client.peers().iter().cloned());
+        leaders.extend(shared.client.replicas());
         let offers = join_all(leaders.iter().map(|addr| offer(&shared, addr))).await;
         leaders = offers.into_iter().flatten().collect();
     }

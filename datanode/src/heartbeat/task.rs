@@ -268,6 +268,7 @@ impl HeartbeatTask {
             streams: AtomicU64::new(0),
             udp_enabled: AtomicBool::new(true),
             has_stream: AtomicBool::new(false),
+            has_dead_addresses: AtomicBool::new(false),
             rejection: Mutex::default(),
             served: ServedReports::default(),
             extensions: Mutex::default(),
@@ -516,6 +517,7 @@ async fn run(shared: &Arc<HeartbeatState>, parts: TaskInputs) -> TaskEnd {
     background.spawn(instructions.run(orders));
     background.spawn(storage_checks::sample_writes(Arc::clone(&shared.keeper)));
     background.spawn(storage_checks::report_changes(Arc::clone(&shared.keeper)));
+    background.spawn(watch_addresses(Arc::clone(shared)));
     if shared.has_storage_check {
         background.spawn(storage_checks::check_storage(Arc::clone(&shared.keeper)));
     }
@@ -533,6 +535,20 @@ async fn run(shared: &Arc<HeartbeatState>, parts: TaskInputs) -> TaskEnd {
             Err(error) => TaskEnd::Failed(format!("a background task failed: {error}")),
         },
     }
+}
+
+/// Tracks whether a restart would strand this datanode, which its heartbeats then report.
+async fn watch_addresses(shared: Arc<HeartbeatState>) {
+    let report = |work: bool| {
+        if !shared.has_dead_addresses.swap(!work, Ordering::Relaxed) && !work {
+            let addresses = shared.client.peers().join(",");
+            tracing::warn!(
+                addresses,
+                "no configured address leads to a metasrv replica; update them before the next restart"
+            );
+        }
+    };
+    shared.client.watch_configured_addresses(report).await;
 }
 
 fn describe_storage(Storage { id, fences }: Storage, server: &dyn RegionServer) -> RegionStorage {

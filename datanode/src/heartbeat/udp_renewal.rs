@@ -14,7 +14,7 @@ use metasrv_proto::admin::{LaneOffer, RenewedSet};
 use metasrv_proto::meta::RegionLease;
 use metasrv_proto::udp_renewal::{BYTES, Datagram, Key, Kind};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::heartbeat::shared::HeartbeatState;
 use crate::lease::common_lease::SentRegionSet;
@@ -36,24 +36,44 @@ pub(crate) struct UdpRenewer {
     request: Datagram,
     /// Sequence number of the latest datagram that the leader answered.
     answered_sequence: u64,
+    /// Signals each response that has a lease.
+    renewals: watch::Sender<()>,
 }
 
 impl UdpRenewer {
     pub(crate) fn new(shared: Arc<HeartbeatState>, offer: &LaneOffer, term: u64) -> UdpRenewer {
         let (cluster, node) = (shared.client.config().cluster_id, shared.client.member_id());
         let request = Datagram { cluster, node, term, session: offer.session, ..Datagram::default() };
-        UdpRenewer { shared, key: offer.into(), request, answered_sequence: 0 }
+        UdpRenewer {
+            shared,
+            key: offer.into(),
+            request,
+            answered_sequence: 0,
+            renewals: watch::Sender::new(()),
+        }
     }
 
-    /// Sends UDP renewals at the interval that the leader sets, until the stream ends. An interval of 0 pauses
-    /// them.
+    /// Sends UDP renewals at the interval that the leader sets. An interval of 0 pauses them.
+    ///
+    /// The end of the stream drops the sender of `interval_ms`. Only its connection may have failed, so the renewals go
+    /// on for as long as they are granted.
     pub(crate) async fn run(mut self, leader: String, mut interval_ms: watch::Receiver<u32>) {
         loop {
             let ms = *interval_ms.borrow_and_update();
+            let (interval, mut renewals) =
+                (Duration::from_millis(ms.max(10).into()), self.renewals.subscribe());
+            let is_changed = async {
+                let is_changed = interval_ms.changed().await.is_ok();
+                while !is_changed
+                    && timeout(interval * MISSES_BEFORE_BLOCKED, renewals.changed()).await.is_ok()
+                {
+                }
+                is_changed
+            };
             tokio::select! {
                 biased;
-                changed = interval_ms.changed() => if changed.is_err() { return },
-                () = self.run_at(&leader, Duration::from_millis(ms.max(10).into())), if ms > 0 => {}
+                is_changed = is_changed => if !is_changed { return },
+                () = self.run_at(&leader, interval), if ms > 0 => {}
             }
         }
     }
@@ -137,6 +157,7 @@ impl UdpRenewer {
                 ..RegionLease::default()
             };
             self.shared.keeper.apply_lease(&lease, term, false).ok()?;
+            self.renewals.send_replace(());
         }
         Some(())
     }
