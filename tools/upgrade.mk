@@ -4,7 +4,7 @@
 
 BASE ?= 6167c3c ec2f32e 0d3ef40 4e1560b 2e0ff25
 UPGRADE := $(TARGET)/upgrade
-MIXED ?= election failover handover standby deposition regions datanode region_sets terms
+MIXED ?= election failover handover standby deposition regions datanode region_sets terms long_leases
 
 # For each commit: a rolling upgrade, then cluster tests in which every second process is of that commit, in both orders. Its
 # programs and figures are in target/upgrade/COMMIT. The first failure ends the run.

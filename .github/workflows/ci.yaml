@@ -30,7 +30,7 @@ jobs:
           git config --global --add safe.directory "$PWD"
           rustup component add clippy rustfmt
           apt-get update
-          apt-get install --yes iproute2 iptables python3-venv
+          apt-get install --yes iproute2 iptables nftables python3-venv
       - name: Run the gate
         run: bash .ci/run
 

@@ -11,8 +11,8 @@ use crate::binaries::binary;
 use crate::cluster::Cluster;
 use crate::wait::within;
 
-/// Nothing that is run to its end takes longer.
-const LONG: Duration = Duration::from_secs(30);
+/// Time limit of a command. A restore with default settings takes 31 s.
+const LONG: Duration = Duration::from_secs(60);
 
 static RUNS: AtomicU64 = AtomicU64::new(0);
 

@@ -9,6 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::binaries::Programs;
+use crate::place::Place;
 use crate::ports::free_port;
 use crate::process::Process;
 use crate::shard::database::Database;
@@ -125,6 +126,8 @@ pub struct Apps {
     pub programs: Programs,
     /// The limit of its file descriptors.
     pub descriptors: Option<u32>,
+    /// Its address and network namespace.
+    pub place: Place,
 }
 
 impl Apps {
@@ -136,6 +139,7 @@ impl Apps {
             started: 0,
             programs: Programs::default(),
             descriptors: None,
+            place: Place::here(),
         };
         std::fs::create_dir_all(&apps.directory).expect("a directory");
         apps.write("app.py", include_str!("sidecar/app.py"));
@@ -160,13 +164,14 @@ impl Apps {
     /// Starts a sidecar with further flags, for any command.
     pub fn spawn_command(&mut self, flags: &str, command: &[&str]) -> Sidecar {
         self.started += 1;
-        let addr = format!("127.0.0.1:{}", free_port());
+        let addr = format!("{}:{}", self.place.host, free_port());
         let line = format!("sidecar --addr {addr} {} {flags} --", self.flags);
         let (limit, program) =
             (self.descriptors.map(|it| format!("--nofile={it}")), self.programs.path("datanode"));
         let launcher = limit.iter().flat_map(|limit| [limit, program.to_str().expect("a path in UTF-8")]);
         let arguments = launcher.chain(line.split_whitespace()).chain(command.iter().copied());
-        let process = Process::start(
+        let process = Process::start_in(
+            self.place.namespace.as_deref(),
             &format!("sidecar-{}", self.started),
             if limit.is_some() { Path::new("prlimit") } else { &program },
             arguments,

@@ -3,12 +3,18 @@
 
 use std::time::Duration;
 
+use metasrv_tests::binaries::Programs;
 use metasrv_tests::cluster::Cluster;
+use metasrv_tests::datanode::Datanode;
 use metasrv_tests::fleet::Fleet;
-use metasrv_tests::wait::throughout;
+use metasrv_tests::metactl;
+use metasrv_tests::upgrade::newer::beside_older;
+use metasrv_tests::wait::{eventually, throughout};
 use rustix::process::Signal;
 
 const INTERVAL: Duration = Duration::from_millis(200);
+
+const LONG: Duration = Duration::from_secs(30);
 
 /// Goal: nobody waits for the TTL of a leader that is dead, and nothing but time is saved: every region stays where it
 /// is, under its epoch. Method: a TTL of a minute, kill -9 twice; the next leader comes within the test's patience,
@@ -52,4 +58,66 @@ async fn of_two_replicas_neither_deposes_the_other_before_its_ttl_is_over() {
     .await;
     cluster.replicas[leader.replica].process().signal(Signal::CONT);
     assert_eq!(cluster.leader().await, leader);
+}
+
+/// Goal: a datanode whose configured replicas are gone survives an outage of the others. Method: it is told of one replica only.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_datanode_returns_to_replicas_that_it_has_only_learned() {
+    if beside_older("clients learn the replicas") {
+        return;
+    }
+    let mut cluster = Cluster::builder().replicas(3).timing("2s", "2s", "200ms").start().await;
+    let (first, mut datanode) = (cluster.leader().await, Datanode::new(1, Programs::default()));
+    datanode.start(&[cluster.replicas[first.replica].addr()], &[], cluster.directory());
+    cluster.connected(&[1]).await;
+    cluster.create_regions(2, Some(1)).await;
+    cluster.all_writable(2, LONG).await;
+    cluster.replicas[first.replica].terminate(LONG).await;
+    cluster.leader_after(first.term).await;
+    cluster.all_writable(2, LONG).await;
+
+    let others = (0..3).filter(|at| *at != first.replica);
+    others.clone().for_each(|at| cluster.replicas[at].kill());
+    datanode.process().wait_for_log("no metasrv replica could be reached").await;
+    others.for_each(|at| cluster.start_replica(at));
+    cluster.all_writable(2, LONG).await;
+}
+
+/// Goal: an unhealthy cluster does not pass `status` once its leader is gone. Method: leases that outlast the test, so that a
+/// replica without the leader's verdict would report `settling`. The leader is killed first, and then etcd.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_loss_of_the_leader_does_not_improve_the_verdict() {
+    if beside_older("standbys keep the leader's verdict") {
+        return;
+    }
+    let mut cluster = Cluster::builder().replicas(3).datanodes(1).timing("2s", "300s", "200ms").start().await;
+    cluster.connected(&[1]).await;
+    cluster.create_regions(2, None).await;
+    cluster.all_writable(2, LONG).await;
+    cluster.datanode(1).process().signal(Signal::KILL);
+    let is_unhealthy = async |cluster: &Cluster| {
+        let run = metactl::on(cluster, "status").await;
+        if run.code == 10 { Ok(run.data) } else { Err(run.data) }
+    };
+    eventually(LONG, "the cluster is unhealthy", async || is_unhealthy(&cluster).await).await;
+    let leader = cluster.leader().await;
+    for standby in (0..3).filter(|at| *at != leader.replica) {
+        eventually(LONG, "the standby has the leader's verdict", async || {
+            let status = cluster.replicas[standby].status().await.map_err(|status| status.to_string())?;
+            let verdict = status.assessment.unwrap().verdict;
+            if verdict == "unhealthy" { Ok(()) } else { Err(verdict) }
+        })
+        .await;
+    }
+
+    cluster.replicas[leader.replica].kill();
+    throughout(Duration::from_secs(3), "it stays unhealthy", async || is_unhealthy(&cluster).await.map(drop))
+        .await;
+    cluster.leader_after(leader.term).await;
+    cluster.etcd.as_mut().unwrap().kill_member(0);
+    eventually(LONG, "no replica leads", async || {
+        let shown = is_unhealthy(&cluster).await.expect("it stays unhealthy");
+        if shown.contains("no replica leads") { Ok(()) } else { Err(shown) }
+    })
+    .await;
 }

@@ -49,6 +49,7 @@ mod kubernetes;
 mod kubernetes_tls;
 mod lane;
 mod limits;
+mod long_leases;
 mod metactl;
 mod metactl_leader;
 mod metactl_looks;

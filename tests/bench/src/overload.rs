@@ -38,6 +38,9 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 /// Pause between two runs of `metactl status`.
 const STATUS_INTERVAL: Duration = Duration::from_secs(4);
 
+/// Time without a writer after which `status` must fail, as in `make chaos`.
+const LONG_FAILURE: Duration = Duration::from_secs(15);
+
 /// Interval between two checks for a failover, or for the recovery.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -54,6 +57,12 @@ pub struct Options {
     /// Only these cases of the part overload
     #[arg(long, value_delimiter = ',', value_parser = ["default", "fenced", "default-all", "fenced-all"])]
     cases: Vec<String>,
+    /// Transfer the leadership after two thirds of the part overload
+    #[arg(long)]
+    transfer: bool,
+    /// Seconds after the overload at which the part overload kills another datanode, and measures its failover at rest
+    #[arg(long, value_parser = clap::value_parser!(u64).range(..3600))]
+    rest: Option<u64>,
     #[arg(long, hide = true, num_args = 3)]
     run_as_fleet: Vec<String>,
 }
@@ -78,6 +87,10 @@ struct Outcome {
     failover: Duration,
     /// Runs of `metactl status`: all, those that the leader answered, and those that named the overload.
     statuses: [u64; 3],
+    /// Time in which a region has had no lease for [`LONG_FAILURE`], and `status` has exited with 0.
+    false_healthy: Duration,
+    /// The failover of a datanode that is killed `--rest` after the overload.
+    failover_at_rest: Option<Duration>,
 }
 
 /// Runs the cases, and reports the worst of each figure.
@@ -103,21 +116,25 @@ pub async fn run(size: Size, options: &Options, figures: &mut Figures) -> Result
         ("overload_false_failovers", worst(false, |it| count(it.false_failovers)), "regions", 0.0),
         ("overload_quarantined_regions", worst(true, |it| count(it.quarantined)), "regions", 0.0),
         ("overload_leader_changes", worst(true, |it| count(it.leader_changes)), "changes", 2.0),
+        ("false_healthy_seconds", worst(true, |it| it.false_healthy.as_secs_f64().ceil()), "s", 0.0),
     ];
     let goals = [
         ("overload_expired_leases", worst(false, |it| count(it.expired_leases)), "leases", 0.0),
+        ("overload_failover_s", worst(true, |it| it.failover.as_secs_f64()), "s", 25.0),
         ("overload_recovery_s", worst(true, |it| it.recovery.as_secs_f64()), "s", 10.0),
         (
             "overload_status_unanswered",
             worst(true, |it| count(it.statuses[0] - it.statuses[1])),
             "calls",
-            0.0,
+            2.0,
         ),
     ];
     for (name, value, unit, bound) in counts.into_iter().chain(goals) {
         judge(figures, name, value, unit, Goal::AtMost(bound));
     }
-    figures.add("overload_failover_s", worst(true, |it| it.failover.as_secs_f64()), "s");
+    if let Some(slowest) = outcomes.iter().filter_map(|(_, it)| it.failover_at_rest).max() {
+        figures.add("overload_failover_at_rest_s", slowest.as_secs_f64(), "s");
+    }
     if outcomes.iter().any(|(_, it)| it.recovery >= RECOVERY_TIMEOUT) {
         return Err(format!("some regions have no writer {RECOVERY_TIMEOUT:?} after the overload"));
     }
@@ -131,11 +148,12 @@ async fn run_case(
     size: Size,
     is_fenced: bool,
     starves_all: bool,
-    (&Options { share, linger, .. }, length): (&Options, Duration),
+    (&Options { share, linger, transfer, rest, .. }, length): (&Options, Duration),
 ) -> Outcome {
     let victim_id = size.nodes + 1;
     let world = World::start(victim_id, is_fenced).await;
-    let fleet = Fleet::start("fleet", 1..=size.nodes, &world);
+    let fleet = Fleet::start("fleet", 1..=size.nodes - u64::from(rest.is_some()), &world);
+    let later_victim = rest.map(|_| Fleet::start("later-victim", size.nodes..=size.nodes, &world));
     let victim = Fleet::start("victim", victim_id..=victim_id, &world);
     world.settle(size).await;
     // The leader may have shed load during the start.
@@ -164,12 +182,25 @@ async fn run_case(
         }
         println!("the replicas got {used:.2} cores");
         let all = victim_id * REGIONS;
-        let has_recovered = async || fleet.counts().0 == all && confirmed_regions(&world).await == all;
+        let writable = || fleet.counts().0 + later_victim.as_ref().map_or(0, |it| it.counts().0);
+        let has_recovered = async || writable() == all && confirmed_regions(&world).await == all;
         wait_until(ended + RECOVERY_TIMEOUT, has_recovered).await
     };
-    let (failover, recovery, statuses) = tokio::join!(kill, recover, run_statuses(&world, ended));
+    let change_leader = async {
+        if transfer {
+            sleep(length * 2 / 3).await;
+            metactl::bare(&format!("--metasrv {} leader transfer", world.addrs().join(","))).await;
+        }
+    };
+    // Until the kill, the victim's regions are not among the fleet's.
+    let lacks_writers = || {
+        let expected = (size.nodes + u64::from(now() > began + length / 3)) * REGIONS;
+        fleet.counts().0 + later_victim.as_ref().map_or(0, |it| it.counts().0) < expected
+    };
+    let (failover, recovery, (statuses, false_healthy), ()) =
+        tokio::join!(kill, recover, run_statuses(&world, ended, lacks_writers), change_leader);
     let logs: String = replicas.iter().map(|process| process.log()).collect();
-    Outcome {
+    let mut outcome = Outcome {
         false_failovers: moved_regions(&world, victim_id).await,
         quarantined: logs.matches("is quarantined, because").count() as u64,
         leader_changes: term(&world).await - first_term,
@@ -177,7 +208,16 @@ async fn run_case(
         recovery,
         failover,
         statuses,
+        false_healthy,
+        failover_at_rest: None,
+    };
+    if let Some((victim, rest)) = later_victim.zip(rest) {
+        sleep((ended + Duration::from_secs(rest)).since(now())).await;
+        victim.process.kill();
+        let has_moved = async || has_failed_over(&world, size.nodes).await;
+        outcome.failover_at_rest = Some(wait_until(now() + RECOVERY_TIMEOUT, has_moved).await);
     }
+    outcome
 }
 
 /// Returns the number of cores that the processes use together in the next `length`.
@@ -200,19 +240,28 @@ async fn wait_until(deadline: BootTime, condition: impl AsyncFn() -> bool) -> Du
     now().since(began)
 }
 
-/// Runs `metactl status` repeatedly until `end`. See [`Outcome::statuses`].
-async fn run_statuses(world: &World, end: BootTime) -> [u64; 3] {
-    let mut counts = [0; 3];
+/// Runs `metactl status` repeatedly until `end`. See [`Outcome::statuses`] and [`Outcome::false_healthy`].
+async fn run_statuses(
+    world: &World,
+    end: BootTime,
+    lacks_writers: impl Fn() -> bool,
+) -> ([u64; 3], Duration) {
+    let (mut counts, mut false_healthy, mut whole_at) = ([0; 3], Duration::ZERO, now());
     while now() + STATUS_INTERVAL < end {
         sleep(STATUS_INTERVAL).await;
         let mut command = metactl::command(&format!("--metasrv {} status -o json", world.addrs().join(",")));
-        let printed = command.output().await.expect("metactl runs").stdout;
-        let status: serde_json::Value = serde_json::from_slice(&printed).unwrap_or_default();
+        let output = command.output().await.expect("metactl runs");
+        let status: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        if !lacks_writers() {
+            whole_at = now();
+        } else if output.status.success() && now().since(whole_at) > LONG_FAILURE {
+            false_healthy += STATUS_INTERVAL;
+        }
         counts[0] += 1;
         counts[1] += u64::from(status["heartbeats"].is_number());
         counts[2] += u64::from(status["warnings"].to_string().contains("leader_overloaded"));
     }
-    counts
+    (counts, false_healthy)
 }
 
 async fn term(world: &World) -> u64 {

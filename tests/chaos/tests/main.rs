@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 mod chaos;
+mod chaos_connections;
 mod chaos_containment;
 mod chaos_disasters;
 mod chaos_fleet;

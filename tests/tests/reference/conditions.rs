@@ -85,6 +85,7 @@ fn background(kind: Kind) -> &'static str {
         | Kind::EtcdClusterMismatch => "[etcd](../deploy/etcd.md)",
         Kind::CertificateExpires => "[Security](../deploy/security.md)",
         Kind::NameLookupSlow => "[Production](../deploy/production.md)",
+        Kind::StaleAddresses => "[Remove a replica](../operate/maintenance.md#remove-a-replica)",
         Kind::LeaderOverloaded => "[Overload](../deploy/production.md#overload)",
         Kind::RegionQuarantined => "[Quarantine](../design/failover.md#quarantine)",
         Kind::ConnectionsExhausted => "[Sizing](../deploy/production.md#sizing)",

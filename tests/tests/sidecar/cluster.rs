@@ -67,6 +67,30 @@ async fn fencing_mode_applies_to_each_storage_by_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn without_etcd_each_replica_names_the_exempt_keyspaces_as_stopped() {
+    let builder = Cluster::builder().replicas(2).datanodes(1).timing("2s", "2s", "200ms");
+    let mut site = Site::on(builder.argument("--initial-fencing", "on").start().await, "");
+    site.cluster.connected(&[1]).await;
+    site.cluster.create_regions(1, Some(1)).await;
+    let _sidecar = site.apps.start("--work --regions 4").await;
+    site.cluster.all_writable(5, LONG).await;
+    site.cluster.etcd.as_mut().unwrap().kill_member(0);
+    for replica in &site.cluster.replicas {
+        eventually(LONG, "the keyspace is named", async || {
+            let assessment = replica.status().await.map_err(|status| status.to_string())?.assessment.unwrap();
+            if !assessment.summary.contains("Writes to 4 regions (keyspace jobs) have stopped") {
+                return Err(assessment.summary);
+            }
+            assert!(assessment.summary.contains("write to 1 other region,"), "{assessment:?}");
+            assert_eq!((assessment.verdict.as_str(), assessment.regions_without_writer), ("unhealthy", 4));
+            Ok(())
+        })
+        .await;
+    }
+    site.shows("status", "(keyspace jobs) have stopped").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn sidecars_that_are_gone_leave_the_lists() {
     let mut site = Site::start("5s", "").await;
     let (first, second) = site.pair(WORK, 1).await;

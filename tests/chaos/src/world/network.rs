@@ -33,7 +33,7 @@ pub fn check_tools() -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
         missing.push("root, which network namespaces need (run the command as root)".to_owned());
     }
-    for (program, package) in [("ip", "iproute2"), ("iptables", "iptables")] {
+    for (program, package) in [("ip", "iproute2"), ("iptables", "iptables"), ("nft", "nftables")] {
         if run(program, "-V").is_err() {
             missing.push(format!("{program} (apt-get install {package})"));
         }
@@ -119,6 +119,28 @@ impl Network {
         let hosts = peers.iter().map(|peer| peer.host.as_str()).collect::<Vec<_>>().join(",");
         run_in(place, &format!("iptables -w -A INPUT -s {hosts} -j DROP"))?;
         run_in(place, &format!("iptables -w -A OUTPUT -d {hosts} -j DROP")).map(drop)
+    }
+
+    /// Drops the packets of a place's existing TCP connections and passes new ones, as a firewall does that has lost its state.
+    /// Each call needs a new `number` above 0. Without `has_udp`, all datagrams are dropped too.
+    pub fn lose_connections(&self, place: &Place, number: u32, has_udp: bool) -> Result<(), String> {
+        let mut script = "add table inet lost; flush table inet lost".to_owned();
+        for (hook, interface) in [("input", "iifname"), ("output", "oifname")] {
+            let rule = format!("; add rule inet lost {hook} {interface} eth0");
+            script += &format!("; add chain inet lost {hook} {{ type filter hook {hook} priority 0; }}");
+            script += &format!("{rule} tcp flags & (syn|ack) == syn ct mark set {number}");
+            script += &format!("{rule} meta l4proto tcp ct mark {number} accept{rule} meta l4proto tcp drop");
+            if !has_udp {
+                script += &format!("{rule} meta l4proto udp drop");
+            }
+        }
+        run_in(place, &format!("nft {script}")).map(drop)
+    }
+
+    /// Drops all TCP packets of a place, and passes its datagrams.
+    pub fn drop_tcp(&self, place: &Place) -> Result<(), String> {
+        run_in(place, "iptables -w -A INPUT -i eth0 -p tcp -j DROP")?;
+        run_in(place, "iptables -w -A OUTPUT -o eth0 -p tcp -j DROP").map(drop)
     }
 
     /// Stops dropping a place's packets. Returns the number of packets that were dropped.
