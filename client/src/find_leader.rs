@@ -66,8 +66,8 @@ impl MetaClient {
     /// another.
     ///
     /// A round takes at most the `ask` timeout plus a stagger delay for each further replica. If the previous
-    /// round found no leader, it takes at most the `ask` timeout per replica. So it does while heartbeats are slow, which
-    /// also lengthens that timeout.
+    /// round found no leader, it takes at most the `ask` timeout per replica. So it does while the heartbeats of a large fleet
+    /// are slow, which also lengthens that timeout.
     ///
     /// # Errors
     /// [`ClientError::NoLeader`] or [`ClientError::NobodyReachable`].
@@ -108,7 +108,10 @@ impl MetaClient {
     /// Waits until a leader other than `present` is found, and caches it. Polling starts only after the
     /// response deadline, to give `present` time to respond.
     pub(crate) async fn wait_for_other_leader(&self, present: &Leader) -> Leader {
-        tokio::time::sleep(self.lag().deadline(self.config().timeouts.response)).await;
+        let own = self.config().timeouts.response;
+        // The timeouts of a leader that has failed count as lag, which must not delay the search for its successor.
+        let has_failed = self.failed_leader().as_ref() == Some(present) && !self.lag().has_leaders_deadline();
+        tokio::time::sleep(if has_failed { own } else { self.lag().deadline(own) }).await;
         // The order stays random, because the connected standby may hang too.
         self.poll_replicas(self.other_replicas(present), present, |found| found != present).await
     }
@@ -201,7 +204,9 @@ impl MetaClient {
         // time is enough, because every replica learns of a new leader at once.
         let head_start = match (self.is_leaderless(), &failed) {
             (true, _) => self.ask_timeout(),
-            (false, Some(_)) if !self.lag().allowance().is_zero() => self.ask_timeout(),
+            (false, Some(_)) if self.lag().has_leaders_deadline() && !self.lag().allowance().is_zero() => {
+                self.ask_timeout()
+            }
             (false, Some(_)) => stagger * FAILED_LEADER_STAGGER_FACTOR,
             (false, None) => stagger,
         };

@@ -62,7 +62,7 @@ pub struct NodeSession<N> {
 /// A leader that is only slow answers the queued heartbeats long before it answers a new handshake.
 struct AbandonedStream {
     _sender: HeartbeatSender,
-    _receiving: ReceiveTask,
+    receiving: ReceiveTask,
 }
 
 impl<N: SessionNode> NodeSession<N> {
@@ -84,7 +84,9 @@ impl<N: SessionNode> NodeSession<N> {
             let handshake = self.node.handshake();
             let (error, wait) = match self.client.heartbeat(handshake).await {
                 Ok((sender, stream)) => {
-                    drop(left.take());
+                    if let Some(AbandonedStream { receiving, .. }) = left.take() {
+                        receiving.stop().await;
+                    }
                     hinted = false;
                     self.waits.reset();
                     let suspicion = stream.suspicion();
@@ -138,7 +140,7 @@ impl<N: SessionNode> NodeSession<N> {
             ended = ended => ended.unwrap_or(ClientError::Ended { addr: leader }),
             error = self.send_requests(&mut sender, &suspicion) => error,
         };
-        (error, AbandonedStream { _sender: sender, _receiving: receiving })
+        (error, AbandonedStream { _sender: sender, receiving })
     }
 
     /// Sends requests until sending fails or the leader stops responding, and returns the error.
@@ -183,6 +185,14 @@ fn reconnect_delay(is_urgent: bool, schedule: HeartbeatSchedule, accepted: Optio
 
 /// Handle of the task that receives a stream's responses. Aborts the task on drop.
 struct ReceiveTask(JoinHandle<()>);
+
+impl ReceiveTask {
+    /// Aborts the task and waits for its end, so that none of its responses is handled after those of the next stream.
+    async fn stop(mut self) {
+        self.0.abort();
+        let _ = (&mut self.0).await;
+    }
+}
 
 impl Drop for ReceiveTask {
     fn drop(&mut self) {

@@ -180,6 +180,17 @@ async fn reply_id(stream: &mut FakeStream) -> u64 {
 }
 
 #[tokio::test]
+async fn a_late_answer_renews_while_the_next_handshake_waits() {
+    let mut node = Node::start(|options| options.interval = Duration::from_millis(100)).await;
+    let (_, mut old) = node.stream().await;
+    push(&old, 1, 41, 1, open(&[(3, 1)])).await;
+    let request = report(&mut old, &[(3, 1)]).await;
+    let _unanswered = node.fake.stream().await;
+    old.respond(renewal(&request, 1)).await;
+    eventually("the region is writable", || node.task.keeper().write_guard(RegionId(3)).is_ok()).await;
+}
+
+#[tokio::test]
 async fn answers_on_a_stream_that_was_given_up_renew_nothing() {
     let mut node = Node::start(|options| options.interval = Duration::from_millis(100)).await;
     let (_, mut old) = node.stream().await;
@@ -187,6 +198,7 @@ async fn answers_on_a_stream_that_was_given_up_renew_nothing() {
     let request = report(&mut old, &[(3, 1)]).await;
     // The old stream stays silent until the datanode opens a new one, and then responds too late.
     let (_, _new) = node.stream().await;
+    eventually("the new stream is open", || node.task.streams() == 2).await;
     let late = old.responses.send(Ok(renewal(&request, 1))).await;
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert!(node.task.keeper().write_guard(RegionId(3)).is_err(), "{late:?}");
