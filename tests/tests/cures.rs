@@ -47,6 +47,7 @@ cases! {
     Quarantined => storage::a_repaired_region_is_retried,
     NotRecovered => holds::an_outage_outlasts_its_leader,
     LeaderOverloaded => holds::an_overload_ends,
+    UnrecordedLeases => holds::unrecorded_leases_expire,
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use metasrv_core::health_verdict::CauseCode;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::metactl::on;
+use metasrv_tests::node::{FakeNode, Identity};
 use rustix::process::Signal;
 
 use super::screen::{Screen, diagnose, kill, quick, recovers, shell, start};
@@ -103,4 +104,17 @@ pub async fn an_overload_ends(code: CauseCode) {
     assert_eq!(cluster.leader().await, leader);
     let regions = cluster.regions(leader.replica).await.unwrap();
     assert!(regions.iter().all(|region| region.epoch == 1), "{regions:?}");
+}
+
+/// A datanode reports a higher term, as it does after a rollback of etcd.
+pub async fn unrecorded_leases_expire(code: CauseCode) {
+    let cluster = start(Cluster::builder().timing("5s", "2s", "500ms"), 2).await;
+    let mut node = FakeNode::new(Identity::datanode(3));
+    node.connect(&cluster.replicas[0].addr()).await.unwrap();
+    node.term = 500;
+    // The term may end before the response.
+    let _ = node.beat().await;
+    cluster.leader_after(500).await;
+    diagnose(&cluster, code, &["the metadata was restored", "without a command"]).await.offers_no_command();
+    recovers(&cluster).await;
 }
