@@ -124,9 +124,9 @@ pub struct Apps {
     started: usize,
     /// The version of the next sidecar that is started.
     pub programs: Programs,
-    /// The limit of its file descriptors.
+    /// The limit of file descriptors of the next sidecar that is started.
     pub descriptors: Option<u32>,
-    /// Its address and network namespace.
+    /// The address and network namespace of the next sidecar that is started.
     pub place: Place,
 }
 

@@ -11,36 +11,36 @@ use metasrv_store::schema::region::Region;
 #[derive(Clone, Default)]
 pub(super) struct ExemptRegions {
     pub count: u64,
-    /// The names of their keyspaces.
+    /// The names of the keyspaces that have exempt regions.
     keyspaces: BTreeSet<String>,
 }
 
 impl ExemptRegions {
     /// Reads the leader's node table. Visits no node unless a storage is exempt.
     pub fn of_leader(leader: &Leader) -> ExemptRegions {
-        let (mut found, fencing) = (Found::default(), leader.fencing());
+        let (mut tally, fencing) = (ExemptTally::default(), leader.fencing());
         if !fencing.exempt_storages().is_empty() {
             for node in leader.nodes().iter().filter(|node| fencing.is_exempt(&node.storage)) {
-                node.regions.values().for_each(|region| found.add(region));
+                node.regions.values().for_each(|region| tally.add(region));
             }
         }
-        found.named(leader.keyspaces().ready_keyspaces().iter().map(|(id, keyspace)| (*id, &keyspace.name)))
+        tally.named(leader.keyspaces().ready_keyspaces().iter().map(|(id, keyspace)| (*id, &keyspace.name)))
     }
 
     /// Reads a standby's mirror. Visits no node unless a storage is exempt.
     pub fn of_mirror(state: &MirroredState) -> ExemptRegions {
-        let mut found = Found::default();
+        let mut tally = ExemptTally::default();
         if let Some(exempt) =
             state.fencing.as_ref().map(|it| &it.value.exempt_storages).filter(|it| !it.is_empty())
         {
             for (node, regions) in &state.routes {
                 let storage = original_storage(state.storage(node));
                 if exempt.binary_search_by_key(&storage, String::as_str).is_ok() {
-                    regions.values().for_each(|region| found.add(region));
+                    regions.values().for_each(|region| tally.add(region));
                 }
             }
         }
-        found.named(state.keyspaces.iter().map(|(name, keyspace)| (keyspace.value.id, name)))
+        tally.named(state.keyspaces.iter().map(|(name, keyspace)| (keyspace.value.id, name)))
     }
 
     /// Returns a phrase such as `4 regions (keyspace jobs)`.
@@ -54,13 +54,14 @@ impl ExemptRegions {
     }
 }
 
+/// The exempt regions counted so far, with the ids of their keyspaces.
 #[derive(Default)]
-struct Found {
+struct ExemptTally {
     count: u64,
     keyspace_ids: BTreeSet<u64>,
 }
 
-impl Found {
+impl ExemptTally {
     fn add(&mut self, region: &Region) {
         self.count += 1;
         self.keyspace_ids.extend(region.range().map(|range| range.keyspace_id()));

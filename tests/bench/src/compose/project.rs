@@ -151,7 +151,7 @@ impl Project {
     /// Runs the tool with these words, in the directory and with the variables of the page. The project's name is always the test's.
     ///
     /// # Errors
-    /// It fails, or takes too long.
+    /// The Compose command fails, or exceeds its time limit.
     pub async fn compose(&self, words: &str) -> Result<String, String> {
         let [program, first @ ..] = self.tool.as_slice() else { return Err("no tool is named".to_owned()) };
         if words.split(' ').any(|word| word == "-p" || word.starts_with("--project-name")) {
