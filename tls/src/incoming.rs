@@ -7,7 +7,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd as _, RawFd};
+use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, RawFd};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -206,6 +206,15 @@ impl Incoming {
             line,
             peer,
             awaited: Some(PendingPreface { bytes: PREFACE_BYTES, until, from, on_unserved: told }),
+        }
+    }
+}
+
+impl AsFd for Incoming {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        match &self.line {
+            AcceptedStream::Plain(stream) => stream.as_fd(),
+            AcceptedStream::Secured(stream) => stream.get_ref().0.as_fd(),
         }
     }
 }
