@@ -3,24 +3,27 @@
 
 use std::time::Duration;
 
-use tokio::net::TcpListener;
-
 pub use crate::mutex::lock;
 use crate::shard::Error;
 pub use crate::shard::error::{RETRY, has_outcome, record_outcome};
 pub use crate::shard::forward::Forwarder;
-use crate::shard::http::Listener;
-pub use crate::shard::http::client::{CONNECTION_WINDOW, STREAM_WINDOW, accept_trailers, builder};
-pub use crate::shard::http::listener::{log_refusals, refuse_viewer};
+pub use crate::shard::http::client::{CallError, Client};
+pub use crate::shard::http::connection::socket::HangUp;
+pub use crate::shard::http::connection::{Callers, check_head, is_harmless_head};
+pub use crate::shard::http::listener::serve_port;
 pub use crate::shard::http::relay::{Relay, from_status};
 pub use crate::shard::metrics::{Metrics, Operation};
 pub use crate::shard::node::ADMIT_WAIT;
 pub use crate::supervisor::{FINAL_CERTIFY_TIMEOUT, StopSignals, exit_certificate};
-use crate::tls::ServerTls;
 use crate::{
     HeartbeatTask, NotAdmitted, NotMoved, RegionAliveKeeper, RegionId, RegionLeaseHandle, RequestKind,
     WriteGuard,
 };
+
+/// The wrapper for the bodies that a proxy passes on.
+pub mod body {
+    pub use crate::shard::http::body::*;
+}
 
 /// The rules of a proxy for headers.
 pub mod headers {
@@ -71,9 +74,4 @@ pub async fn shutdown_with(
 /// Returns an error for which [`Error::is_overloaded`] is true.
 pub fn overloaded(why: &str) -> Error {
     Error::overloaded(why)
-}
-
-/// Returns the socket of a port, and its TLS settings.
-pub fn listener_parts(listener: Listener) -> (TcpListener, Option<ServerTls>) {
-    (listener.tcp, listener.tls)
 }

@@ -268,7 +268,8 @@ const SIDECAR_ONLY: &[Setting] = &[
         "call-timeout",
         "DURATION",
         Some("30s"),
-        "Time limit for a response to begin, and for each silence in an upload. A hook that exceeds it kills the application",
+        "Time limit for a response to begin, and for each silence in an upload. It limits gRPC calls only if it is given. \
+         A hook that exceeds it kills the application",
     ),
     setting(
         "hang-timeout",
@@ -481,7 +482,6 @@ impl Reader {
     }
 
     /// Returns whether a flag or an environment variable has set the setting `name`.
-    #[cfg(feature = "object")]
     pub fn is_given(&self, name: &str) -> bool {
         self.settings.get(name).is_some_and(|value| !matches!(value.source, Source::Default))
     }

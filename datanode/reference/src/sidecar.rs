@@ -206,6 +206,7 @@ fn read_config(reader: &mut Reader, config: &mut Config) {
     config.app_port = reader.get("app-port", number_up_to(u16::MAX.into()));
     let (short, second) = (Duration::from_millis(100), Duration::from_secs(1));
     config.call_timeout = reader.get("call-timeout", timeout(short)).unwrap_or_default();
+    config.limits_grpc = reader.is_given("call-timeout");
     config.start_timeout = reader.get("start-timeout", timeout(short)).unwrap_or_default();
     config.shutdown_timeout = reader.get("shutdown-timeout", timeout(Duration::ZERO)).unwrap_or_default();
     let hang_timeout = |text: &str| match value::duration(text)? {

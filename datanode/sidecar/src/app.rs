@@ -1,77 +1,38 @@
 //! [`App`]: the HTTP client for the application.
 
-use std::error::Error;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody as _};
 use axum::extract::Request;
 use axum::http::header::{CONTENT_TYPE, HOST};
 use axum::http::uri::{Authority, PathAndQuery, Scheme};
-use axum::http::{HeaderValue, Method, StatusCode, Uri};
+use axum::http::{Extensions, HeaderValue, Method, StatusCode, Uri};
 use axum::response::Response;
-use datanode::internal::{accept_trailers, builder, lock};
+use datanode::internal::body::MAX_BUFFERED_BYTES;
+use datanode::internal::{CallError, Client, HangUp, is_harmless_head, lock};
 use futures_util::StreamExt as _;
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::{HttpConnector, capture_connection};
-use metasrv_client::root_cause;
+use hyper_util::client::legacy::connect::{Connected, capture_connection};
 use tokio::time::Instant;
-use tonic::codegen::Service;
 
 use crate::liveness::Liveness;
-
-/// Time for which an idle connection is reused. An application that closes one looks like a lost response, and common
-/// servers do so after two seconds or more.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time for which no connection is reused after the application has closed one without a response.
 const DISTRUST: Duration = Duration::from_secs(60);
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// Maximum size of a hook's response body.
 pub(crate) const MAX_HOOK_BYTES: usize = 64 << 10;
 
-/// The reason why a call has no complete response.
-#[derive(Debug)]
-pub(crate) enum CallError {
-    /// The application has not received the request.
-    NotSent(String),
-    /// The application may still be handling the request.
-    Broken(String),
-    /// The application has reset the request's HTTP/2 stream, as a gRPC server does for other requests.
-    Reset(String),
-}
-
-impl CallError {
-    pub fn broken(error: &(dyn Error + 'static)) -> CallError {
-        let mut causes = std::iter::successors(Some(error), |&cause| cause.source());
-        let is_reset = |error: &h2::Error| error.is_reset() && error.is_remote();
-        match causes.any(|cause| cause.downcast_ref().is_some_and(is_reset)) {
-            true => CallError::Reset(root_cause(error)),
-            false => CallError::Broken(root_cause(error)),
-        }
-    }
-}
-
-/// Connects to the application, whatever host a request names.
-#[derive(Clone)]
-struct Connector(HttpConnector, Uri);
-
-impl Service<Uri> for Connector {
-    type Response = <HttpConnector as Service<Uri>>::Response;
-    type Error = <HttpConnector as Service<Uri>>::Error;
-    type Future = <HttpConnector as Service<Uri>>::Future;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.0.poll_ready(context)
-    }
-
-    fn call(&mut self, _: Uri) -> Self::Future {
-        self.0.call(self.1.clone())
-    }
+/// The result of a client's request.
+pub(crate) enum Sent<T> {
+    Response(T),
+    /// The client has left first.
+    Cancelled {
+        /// Whether the application has got the request, and has not begun a response.
+        may_still_run: bool,
+    },
 }
 
 pub(crate) struct App {
@@ -80,67 +41,93 @@ pub(crate) struct App {
     pub liveness: Arc<Liveness>,
     authority: Authority,
     /// The client for clients' requests.
-    pooled: Client<Connector, Body>,
+    pooled: Client,
     /// Opens a connection for each call, so that no other call can break it.
-    unpooled: Client<Connector, Body>,
+    unpooled: Client,
     /// Like `unpooled`, and always speaks HTTP/1.1.
-    upgrades: Client<Connector, Body>,
+    upgrades: Client,
     distrusted_until: Mutex<Option<Instant>>,
+}
+
+/// Closes the sending half of an HTTP/1 connection.
+fn hang_up(connection: &Connected) {
+    let mut extras = Extensions::new();
+    connection.poison();
+    connection.get_extras(&mut extras);
+    extras.get::<HangUp>().into_iter().for_each(HangUp::request);
 }
 
 impl App {
     pub fn new(addr: SocketAddr, is_http2: bool) -> Result<App, String> {
-        let mut connector = HttpConnector::new();
-        connector.set_nodelay(true);
-        connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        let invalid = |error| format!("{addr}: {error}");
-        let connector = Connector(connector, format!("http://{addr}").parse().map_err(invalid)?);
-        let unpooled = |is_http2| builder(is_http2).pool_max_idle_per_host(0).build(connector.clone());
         Ok(App {
             addr,
             is_http2,
             liveness: Arc::default(),
-            authority: addr.to_string().parse().map_err(invalid)?,
-            pooled: builder(is_http2).pool_idle_timeout(IDLE_TIMEOUT).build(connector.clone()),
-            unpooled: unpooled(is_http2),
-            upgrades: unpooled(false),
+            authority: addr.to_string().parse().map_err(|error| format!("{addr}: {error}"))?,
+            pooled: Client::for_app(addr, is_http2, true),
+            unpooled: Client::for_app(addr, is_http2, false),
+            upgrades: Client::for_app(addr, false, false),
             distrusted_until: Mutex::default(),
         })
     }
 
     /// Sends a client's request, and returns once the response's head has arrived.
-    pub async fn send(&self, mut request: Request, is_upgrade: bool) -> Result<Response, CallError> {
-        if is_upgrade {
-            return self.send_with(&self.upgrades, None, request).await;
-        }
-        if self.is_http2 {
-            accept_trailers(&mut request);
-            let host = request.headers_mut().remove(HOST).and_then(|host| host.as_bytes().try_into().ok());
-            return self.send_with(&self.pooled, host, request).await;
-        }
-        if lock(&self.distrusted_until).is_some_and(|until| Instant::now() < until) {
-            return self.send_with(&self.unpooled, None, request).await;
-        }
-        // A streamed body also breaks if its client leaves.
-        let is_whole = request.body().size_hint().exact().is_some();
+    ///
+    /// When `left` resolves, the application learns that the client has left. In HTTP/1 it can still respond, and
+    /// so show that its handler has ended.
+    pub async fn send(
+        &self,
+        mut request: Request,
+        is_upgrade: bool,
+        left: impl Future<Output = ()>,
+    ) -> Result<Sent<Response>, CallError> {
+        let is_http2 = self.is_http2 && !is_upgrade;
+        let is_pooled = match is_http2 {
+            true => is_harmless_head(
+                request.uri().path_and_query().map_or("", PathAndQuery::as_str),
+                request.headers(),
+            ),
+            false => !is_upgrade && lock(&self.distrusted_until).is_none_or(|until| until <= Instant::now()),
+        };
+        let client = match (is_upgrade, is_pooled) {
+            (true, _) => &self.upgrades,
+            (_, true) => &self.pooled,
+            _ => &self.unpooled,
+        };
+        let host = is_http2.then(|| request.headers_mut().remove(HOST)?.as_bytes().try_into().ok()).flatten();
+        // A large body also breaks if its client leaves, or if the application refuses it.
+        let is_whole = request.body().size_hint().exact().is_some_and(|it| it <= MAX_BUFFERED_BYTES as u64);
         let connection = capture_connection(&mut request);
-        let response = self.send_with(&self.pooled, None, request).await;
+        let mut send = pin!(self.send_with(client, host, request));
+        let response = tokio::select! {
+            biased;
+            response = &mut send => response,
+            () = left => {
+                let was_sent = connection.connection_metadata().is_some();
+                if is_http2 || !was_sent {
+                    return Ok(Sent::Cancelled { may_still_run: was_sent });
+                }
+                connection.connection_metadata().iter().for_each(hang_up);
+                return Ok(Sent::Cancelled { may_still_run: send.await.is_err() });
+            }
+        };
         match &response {
+            _ if is_http2 || !is_pooled => {}
             // After an exception, uvicorn sends a response that allows keep-alive, and then closes the connection.
             Ok(response) if response.status().is_server_error() => {
-                connection.connection_metadata().iter().for_each(|connection| connection.poison());
+                connection.connection_metadata().iter().for_each(Connected::poison);
             }
             Err(CallError::Broken(_)) if is_whole => {
                 *lock(&self.distrusted_until) = Some(Instant::now() + DISTRUST)
             }
             _ => {}
         }
-        response
+        response.map(Sent::Response)
     }
 
     async fn send_with(
         &self,
-        client: &Client<Connector, Body>,
+        client: &Client,
         host: Option<Authority>,
         mut request: Request,
     ) -> Result<Response, CallError> {
@@ -149,12 +136,9 @@ impl App {
             (Some(Scheme::HTTP), host.or_else(|| Some(self.authority.clone())));
         *request.uri_mut() =
             Uri::from_parts(target).map_err(|error| CallError::NotSent(error.to_string()))?;
-        let response = client.request(request).await.map_err(|error| match error.is_connect() {
-            true => CallError::NotSent(root_cause(&error)),
-            false => CallError::broken(&error),
-        })?;
+        let response = client.send(request).await?;
         self.liveness.record_progress();
-        Ok(response.map(Body::new))
+        Ok(response)
     }
 
     /// Sends a request of the sidecar's own, and returns once the response's head has arrived. With `json`, it is a POST.

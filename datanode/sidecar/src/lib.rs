@@ -10,15 +10,16 @@
 
 mod app;
 mod child;
+mod descriptors;
 mod hooks;
 mod key;
 mod keyspace;
 mod life;
 mod liveness;
 mod local;
+mod outcome;
 mod owner;
 mod path;
-mod port;
 mod proxy;
 mod refusal;
 mod region;
@@ -65,6 +66,8 @@ pub struct Config {
     pub allows_overlap: bool,
     /// Time limit of a hook's call, and of a client's request.
     pub call_timeout: Duration,
+    /// Whether `call_timeout` also applies to a gRPC call that the application has received.
+    pub limits_grpc: bool,
     /// Time without a response after which the application is killed. Zero means never.
     pub hang_timeout: Duration,
     /// Time limit for the application's first response.
@@ -93,6 +96,7 @@ impl Config {
             initial_regions: None,
             allows_overlap: false,
             call_timeout: Duration::ZERO,
+            limits_grpc: false,
             hang_timeout: Duration::ZERO,
             start_timeout: Duration::ZERO,
             shutdown_timeout: Duration::ZERO,
@@ -151,10 +155,12 @@ pub enum Rule {
     CloseIsBeforeReport,
     /// An application that runs while its sidecar owns a region holds a guard.
     ChildHoldsGuard,
+    /// A move waits for the handler of a cancelled call.
+    CancelledCallHoldsGuard,
 }
 
 impl Rule {
-    const ALL: [Rule; 18] = [
+    const ALL: [Rule; 19] = [
         Rule::HandOverWaitsForWork,
         Rule::LateWorkKills,
         Rule::ExitIsCertified,
@@ -173,6 +179,7 @@ impl Rule {
         Rule::NestedRequestsPass,
         Rule::CloseIsBeforeReport,
         Rule::ChildHoldsGuard,
+        Rule::CancelledCallHoldsGuard,
     ];
 
     /// Returns the rule whose variant has this name.

@@ -11,7 +11,8 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
 use datanode::internal::{
-    FINAL_CERTIFY_TIMEOUT, Forwarder, Relay, StopSignals, exit_certificate, index_ranges, shutdown_with,
+    Callers, FINAL_CERTIFY_TIMEOUT, Forwarder, Relay, StopSignals, exit_certificate, index_ranges,
+    serve_port, shutdown_with,
 };
 use datanode::shard::KeyspaceKind;
 use datanode::shard::http::{Listener, serve};
@@ -25,9 +26,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::app::App;
 use crate::child::Child;
+use crate::descriptors::Descriptors;
 use crate::hooks::Hook;
 use crate::owner::End;
-use crate::port::{self, Descriptors};
 use crate::proxy::{Port, Proxy};
 use crate::regions::{Host, RunningCall, Server};
 use crate::{Config, Rule, keyspace};
@@ -173,8 +174,12 @@ impl Sidecar {
         }
         let proxy =
             Arc::new(Proxy::new(Arc::clone(&host), Relay::new(Arc::clone(&forwarder)), descriptors.streams));
-        let open =
-            |listener, port| tokio::spawn(port::serve(listener, port, Arc::clone(&proxy), descriptors));
+        let open = |listener, port| {
+            let callers = if port == Port::Public { Callers::Public } else { Callers::Sidecars };
+            let proxy = Arc::clone(&proxy);
+            let respond = move |request| Arc::clone(&proxy).respond(request, port);
+            tokio::spawn(serve_port(listener, callers, descriptors.highest, respond))
+        };
         open(Listener::plain(own), Port::App);
         let mut servers = vec![open(advertised, Port::Advertised)];
         servers.extend(public.map(|tcp| open(Listener::plain(tcp), Port::Public)));

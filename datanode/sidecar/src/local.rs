@@ -1,32 +1,34 @@
 //! Passes a client's request to the local application, and ties a streamed response to the epoch of its key.
 
-use std::future::{pending, poll_fn};
-use std::pin::{Pin, pin};
+use std::future::pending;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use axum::body::{Body, Bytes, HttpBody};
+use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::response::Response;
-use datanode::internal::stream::{self, Direction, Ending, Gate, Upgrade};
-use datanode::internal::{ADMIT_WAIT, Operation, admit, find_region, headers, is_stopped, record_outcome};
+use datanode::internal::body::{MAX_BUFFERED_BYTES, Pipe, Reading, Source};
+use datanode::internal::stream::{self, Asked, Direction, Ending, Gate, Upgrade};
+use datanode::internal::{
+    ADMIT_WAIT, CallError, Operation, admit, check_head, find_region, headers, is_stopped, lock,
+    record_outcome,
+};
 use datanode::shard::{Error, Result};
-use datanode::{RegionAliveKeeper, RegionLeaseHandle, RequestKind, WriteGuard};
+use datanode::{RegionAliveKeeper, RegionId, RegionLeaseHandle, RequestKind, WriteGuard};
 use futures_util::FutureExt as _;
-use hyper::body::Frame;
 use hyper_util::rt::TokioIo;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::Rule;
-use crate::app::CallError;
+use crate::app::Sent;
 use crate::hooks::hex;
 use crate::liveness::Busy;
-use crate::proxy::{Admitted, Proxy, remove_reserved};
+use crate::proxy::{Admitted, Proxy, has_unknown_coding, remove_reserved};
 use crate::region::{Call, Region};
 use crate::regions::Overrun;
-use crate::upload::{MAX_BUFFERED_BYTES, Upload, append};
+use crate::upload::Upload;
+use crate::{Rule, outcome};
 
 const REGION: HeaderName = HeaderName::from_static("metasrv-region");
 const EPOCH: HeaderName = HeaderName::from_static("metasrv-epoch");
@@ -57,7 +59,7 @@ impl Proxy {
             return self.call(request, None).await;
         };
         let keeper = self.host.keeper().ok_or_else(not_owner)?;
-        let kind = if request.parts.method.is_safe() { RequestKind::Read } else { RequestKind::Write };
+        let kind = kind_of(request);
         let owned = self.admit(&keeper, kind, key.as_bytes(), request.depth).await?;
         let region = &owned.call.region;
         (if kind == RequestKind::Read { &region.reads } else { &region.writes })
@@ -66,21 +68,26 @@ impl Proxy {
         let tracked = keeper.track_request(id, kind);
         let response = self.call(request, Some((key, owned))).await;
         let has_stopped = || keeper.region(id).is_none_or(|lease| is_stopped(&lease));
-        let error = match response.as_ref().map(Response::status) {
-            Ok(status) if status.is_client_error() || status == StatusCode::NOT_IMPLEMENTED => {
-                Some(Error::rejected(""))
+        let mut awaits_status = false;
+        let error = match &response {
+            Ok(response) if response.status().is_success() && stream::is_grpc(response.headers()) => {
+                let outcome = outcome::of_grpc(response.headers());
+                awaits_status = outcome.is_none();
+                outcome.and_then(Result::err)
             }
-            Ok(status) if status.is_server_error() => {
-                Some(Error::Failed(format!("a request got status {status}")))
-            }
-            Ok(_) => None,
+            Ok(response) => outcome::of_status(response.status()),
             // An upload that its client abandons, or that a move cuts off, is no fault of the region.
             Err(_) if request.upload.is_abandoned(self.host.config.call_timeout) => Some(Error::rejected("")),
             Err(_) if !request.upload.has_ended() && has_stopped() => Some(Error::rejected("")),
             Err(error) => Some(error.clone()),
         };
         self.host.metrics.observe(Operation::Request, began, error.as_ref());
-        record_outcome(tracked, error.as_ref());
+        // The outcome of such a call is recorded with its trailers.
+        if awaits_status {
+            tracked.refused()
+        } else {
+            record_outcome(tracked, error.as_ref())
+        }
         response
     }
 
@@ -114,6 +121,9 @@ impl Proxy {
 
     /// Sends a request, and returns the response if the guard is still valid when it begins.
     async fn call(&self, request: &Admitted, mut owned: Option<(&str, Owned)>) -> Result<Response> {
+        if request.has_left() {
+            return Err(cancelled());
+        }
         let (host, limit) = (&self.host, self.host.config.call_timeout);
         let mut outgoing =
             request.request(|| Some(self.gate(owned.as_ref().map(|(_, it)| it), !host.app.is_http2)))?;
@@ -133,25 +143,37 @@ impl Proxy {
         let sent = {
             let (epoch, guard) =
                 owned.as_mut().map(|(_, it)| ((&*it.call.region, &it.lease), &mut it.guard)).unzip();
-            let is_upgrade = upgrade.is_some();
+            let (is_upgrade, region) = (upgrade.is_some(), epoch.map(|(region, _)| region.id));
             let call = pin!(async {
-                let send = async { hold(host.app.send(outgoing, is_upgrade).await?).await };
+                let send = async {
+                    match host.app.send(outgoing, is_upgrade, request.left()).await? {
+                        Sent::Response(response) => self.hold(response, request, region).await,
+                        Sent::Cancelled { may_still_run } => Ok(Sent::Cancelled { may_still_run }),
+                    }
+                };
                 tokio::select! {
                     biased;
                     sent = send => sent.map_err(explain),
-                    () = request.upload.silence(limit) => Err(late()),
+                    () = request.upload.silence(limit), if !request.may_be_quiet => Err(late()),
                     () = interrupted(&request.upload, epoch) => Err(Error::Unknown(stream::ENDED.to_owned())),
                 }
             });
-            let limit = if matches!(request.upload, Upload::Whole(_)) { limit } else { Duration::MAX };
-            host.supervise(call, guard, Duration::ZERO, limit).await
+            let is_limited = matches!(request.upload, Upload::Whole(_)) && !request.may_be_quiet;
+            host.supervise(call, guard, Duration::ZERO, if is_limited { limit } else { Duration::MAX }).await
         };
-        let (mut response, is_whole) = match sent {
-            Ok(sent) => sent?,
-            Err(Overrun::Lease) => {
-                return Err(Error::Unknown("the request outlasted its region's lease".to_owned()));
+        let sent = sent.map_err(|overrun| match overrun {
+            Overrun::Lease => Error::Unknown("the request outlasted its region's lease".to_owned()),
+            Overrun::CallTimeout => late(),
+        });
+        let mut response = match sent?? {
+            Sent::Response(response) => response,
+            Sent::Cancelled { may_still_run } => {
+                // A handler that still reads its request ends with it, as that of a stream does.
+                if let Some((_, owned)) = owned.filter(|_| may_still_run && request.upload.has_ended()) {
+                    self.await_cancelled(owned);
+                }
+                return Err(cancelled());
             }
-            Err(Overrun::CallTimeout) => return Err(late()),
         };
         if let Some((_, Owned { guard, .. })) = owned.as_mut().filter(|(_, it)| it.guard.check().is_err()) {
             host.renew(guard);
@@ -161,38 +183,135 @@ impl Proxy {
         remove_reserved(response.headers_mut());
         let has_switched = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         headers::prepare_response(&mut response, &self.relay.gateway, has_switched);
-        if !has_switched && !is_whole {
+        if !response.body().has_ended() {
+            let asked = Asked::new(&request.parts.method, request.parts.version);
             let is_endless = stream::is_events(response.headers());
-            return Ok(stream::end_with(response, self.ending(owned, Some(busy), is_endless)));
+            return Ok(stream::end_with(
+                response,
+                asked,
+                self.ending(request, owned, Some(busy), is_endless),
+            ));
         }
         busy.answered();
-        if is_whole {
-            return Ok(response);
+        let mut response = response.map(|mut source| {
+            source.take_whole().map_or_else(|| source.share().read_once(Reading::default()), Body::from)
+        });
+        if has_switched {
+            let unasked = || Error::Unknown("the application switched protocols unasked".to_owned());
+            let (client, app) = (upgrade.ok_or_else(unasked)?, hyper::upgrade::on(&mut response).await);
+            let app = app.map_err(|error| Error::Unknown(format!("the upgrade failed: {error}")))?;
+            tokio::spawn(stream::relay(client, TokioIo::new(app), self.ending(request, owned, None, true)));
         }
-        let client =
-            upgrade.ok_or_else(|| Error::Unknown("the application switched protocols unasked".to_owned()))?;
-        let app = hyper::upgrade::on(&mut response).await;
-        let app = app.map_err(|error| Error::Unknown(format!("the upgrade failed: {error}")))?;
-        tokio::spawn(stream::relay(client, TokioIo::new(app), self.ending(owned, None, true)));
         Ok(response)
+    }
+
+    /// Reads a response that may be small. `region` is that of a routed request.
+    async fn hold(
+        &self,
+        response: Response,
+        request: &Admitted,
+        region: Option<RegionId>,
+    ) -> Result<Sent<Response<Source>>, CallError> {
+        check_head("", response.headers()).map_err(|why| CallError::Broken(format!("it {why}")))?;
+        if has_unknown_coding(response.headers()) {
+            return Err(CallError::Broken("its transfer coding is not chunked".to_owned()));
+        }
+        let (length, version) = (stream::declared_length(&response), response.version());
+        let is_stream =
+            length.map_or_else(|| stream::is_events(response.headers()), |it| it > MAX_BUFFERED_BYTES as u64);
+        let (parts, body) = response.into_parts();
+        let mut source = Source::new(body, version);
+        match region.filter(|_| parts.status.is_success() && stream::is_grpc(&parts.headers)) {
+            Some(region) => source.on_trailers(self.judge_call(region, kind_of(request))),
+            None => source.on_trailers(remove_reserved),
+        }
+        let until = length.is_none().then(|| Instant::now() + HOLD);
+        while !is_stream && source.can_read_ahead() {
+            let is_late = async {
+                match until {
+                    Some(until) => sleep_until(until).await,
+                    None => pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                () = source.read_ahead() => {}
+                () = is_late => break,
+                () = request.left() => return Ok(Sent::Cancelled { may_still_run: false }),
+            }
+        }
+        match source.error() {
+            // A server that refuses an upload may reset the connection after its response. Its status must pass.
+            Some(error) if parts.status.as_u16() < 400 => Err(CallError::broken(error)),
+            _ => Ok(Sent::Response(Response::from_parts(parts, source))),
+        }
+    }
+
+    /// Returns the function that records the outcome of a gRPC call, which is in its trailers.
+    fn judge_call(&self, region: RegionId, kind: RequestKind) -> impl FnOnce(&mut HeaderMap) + use<> {
+        let host = Arc::clone(&self.host);
+        move |trailers| {
+            remove_reserved(trailers);
+            if let Some((outcome, keeper)) = outcome::of_grpc(trailers).zip(host.keeper()) {
+                record_outcome(keeper.track_request(region, kind), outcome.as_ref().err());
+                outcome
+                    .err()
+                    .into_iter()
+                    .for_each(|error| host.metrics.count_error(Operation::Request, &error));
+            }
+        }
+    }
+
+    /// Holds a guard for a handler whose end the sidecar cannot see. The handler gets the time of one lease, as it would if
+    /// its region began to move now. One task serves all cancelled calls of a region.
+    fn await_cancelled(&self, Owned { call, mut guard, .. }: Owned) {
+        let host = Arc::clone(&self.host);
+        // With `--while-owner`, the application's process holds a guard.
+        if host.config.runs_while_owner || !host.config.has(Rule::CancelledCallHoldsGuard) {
+            return;
+        }
+        let until = Instant::now() + host.lease().min(host.config.call_timeout);
+        if lock(&call.region.cancelled_until).replace(until).is_some() {
+            return;
+        }
+        tokio::spawn(async move {
+            let next = || lock(&call.region.cancelled_until).filter(|until| Instant::now() < *until);
+            let wait = pin!(async {
+                while let Some(until) = next() {
+                    sleep_until(until).await;
+                }
+            });
+            // The wait also ends with the guard.
+            let _ = host.supervise(wait, Some(&mut guard), Duration::ZERO, Duration::MAX).await;
+            *lock(&call.region.cancelled_until) = None;
+        });
     }
 
     /// Returns the check of each chunk. With `is_upload`, a chunk that the application takes also shows that it runs.
     fn gate(&self, owned: Option<&Owned>, is_upload: bool) -> Gate {
         let owned = owned.filter(|_| self.host.config.has(Rule::StreamsEndWithEpoch));
         let epoch = owned.map(|owned| (Arc::clone(&owned.call.region), owned.lease.clone()));
-        let liveness = Arc::clone(&self.host.app.liveness);
+        let host = Arc::clone(&self.host);
         Arc::new(move |direction| {
             if direction == Direction::ToClient || is_upload {
-                liveness.record_progress();
+                host.app.liveness.record_progress();
             }
-            epoch.as_ref().is_none_or(|(region, lease)| region.is_served(lease))
+            // A kill would look like the end of a body that has no length and no chunks.
+            host.child.kill_reason().is_none()
+                && epoch.as_ref().is_none_or(|(region, lease)| region.is_served(lease))
         })
     }
 
     /// Ends a stream with its epoch, or with the application if it has no key.
-    fn ending(&self, owned: Option<(&str, Owned)>, busy: Option<Busy>, is_endless: bool) -> Ending {
+    fn ending(
+        &self,
+        request: &Admitted,
+        owned: Option<(&str, Owned)>,
+        busy: Option<Busy>,
+        is_endless: bool,
+    ) -> Ending {
         let gate = Some(self.gate(owned.as_ref().map(|(_, it)| it), false));
+        let cut_upload = request.upload.pipe().map(Pipe::cutter);
         let Some((key, Owned { call, guard, lease })) =
             owned.filter(|_| self.host.config.has(Rule::StreamsEndWithEpoch))
         else {
@@ -200,6 +319,7 @@ impl Proxy {
             let ended = async move {
                 let _busy = busy;
                 let _ = is_ending.wait_for(|is_ending| *is_ending).await;
+                cut_upload.into_iter().for_each(|cut| cut());
             };
             return Ending { ended: ended.boxed(), gate };
         };
@@ -211,6 +331,7 @@ impl Proxy {
                 sleep(BODY_GRACE).await;
             }
             region.stopped(&lease).await;
+            cut_upload.into_iter().for_each(|cut| cut());
         };
         Ending { ended: ended.boxed(), gate }
     }
@@ -218,6 +339,14 @@ impl Proxy {
 
 fn not_owner() -> Error {
     Error::Retry("this sidecar does not own the key".to_owned())
+}
+
+fn cancelled() -> Error {
+    Error::rejected("the client has left")
+}
+
+fn kind_of(request: &Admitted) -> RequestKind {
+    if request.parts.method.is_safe() { RequestKind::Read } else { RequestKind::Write }
 }
 
 fn explain(error: CallError) -> Error {
@@ -239,61 +368,4 @@ async fn interrupted(upload: &Upload, epoch: Option<(&Region, &RegionLeaseHandle
         }
     }
     pending().await
-}
-
-/// Reads a response that may be small. Also returns whether all of it was read.
-async fn hold(response: Response) -> Result<(Response, bool), CallError> {
-    let length = stream::declared_length(&response);
-    let is_stream =
-        length.map_or_else(|| stream::is_events(response.headers()), |it| it > MAX_BUFFERED_BYTES as u64);
-    if is_stream || response.status() == StatusCode::SWITCHING_PROTOCOLS {
-        return Ok((response, false));
-    }
-    let (parts, mut body) = response.into_parts();
-    let (until, mut start, mut trailers) =
-        (length.is_none().then(|| Instant::now() + HOLD), Vec::new(), None);
-    while !body.is_end_stream() && start.len() <= MAX_BUFFERED_BYTES {
-        let next = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx));
-        let Ok(frame) = (match until {
-            Some(until) => timeout_at(until, next).await,
-            None => Ok(next.await),
-        }) else {
-            break;
-        };
-        match frame.transpose().map_err(|error| CallError::broken(&error))?.map(Frame::into_data) {
-            Some(Ok(chunk)) => append(&mut start, chunk),
-            last => {
-                (trailers, body) = (last.and_then(|last| last.err()?.into_trailers().ok()), Body::empty())
-            }
-        }
-    }
-    let is_whole = body.is_end_stream();
-    let body = match is_whole && trailers.is_none() {
-        true => Body::from(start),
-        false => Body::new(Resumed { start: start.into(), rest: body, trailers }),
-    };
-    Ok((Response::from_parts(parts, body), is_whole))
-}
-
-/// A body of which some frames were read already.
-struct Resumed {
-    start: Bytes,
-    rest: Body,
-    trailers: Option<HeaderMap>,
-}
-
-impl HttpBody for Resumed {
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let start = Some(std::mem::take(&mut self.start)).filter(|start| !start.is_empty());
-        match start.map(Frame::data).or_else(|| self.trailers.take().map(Frame::trailers)) {
-            Some(frame) => Poll::Ready(Some(Ok(frame))),
-            None => Pin::new(&mut self.rest).poll_frame(cx),
-        }
-    }
 }

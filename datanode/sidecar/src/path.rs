@@ -92,6 +92,18 @@ fn lenient_segments(decoded: &str) -> impl Iterator<Item = &str> {
         .filter(|segment| !segment.is_empty())
 }
 
+/// Removes the parameter that a servlet container appends to a link for a client without cookies. Any other
+/// parameter is part of the key, as it is for most servers.
+fn without_session(segment: &str) -> Cow<'_, str> {
+    let Some((name, parameters)) = segment.split_once(';').filter(|(name, _)| !name.is_empty()) else {
+        return segment.into();
+    };
+    let is_session =
+        |it: &str| it.split_once('=').is_some_and(|(name, _)| name.eq_ignore_ascii_case("jsessionid"));
+    let kept = parameters.split(';').filter(|parameter| !is_session(parameter));
+    std::iter::once(name).chain(kept).collect::<Vec<_>>().join(";").into()
+}
+
 /// Returns whether the first segment is reserved at any step of resolving the dot segments.
 fn names_hook(path: &str) -> bool {
     let mut path = Cow::Borrowed(path);
@@ -130,7 +142,8 @@ pub(crate) fn classify(routes: &[RoutePattern], path: &str) -> Target {
     }
     let segments: Vec<Cow<'_, str>> = relative.split('/').map(decode).collect();
     if let Some(at) = routes.iter().find_map(|route| route.find_key(&segments, |a, b| a == b)) {
-        return match percent_decode_str(relative.split('/').nth(at).unwrap_or_default()).decode_utf8() {
+        let segment = without_session(relative.split('/').nth(at).unwrap_or_default());
+        return match percent_decode_str(&segment).decode_utf8() {
             Ok(key) => Target::Owner(key.into_owned()),
             Err(_) => Target::Invalid("the key must be UTF-8"),
         };
@@ -157,6 +170,9 @@ mod tests {
             ("/rooms/a", "a"),
             ("/rooms/a/", "a"),
             ("/%72ooms/a%2Fb/join", "a/b"),
+            ("/rooms/a;jsessionid=0A1B/x", "a"),
+            ("/rooms/a;v=1;JSESSIONID=0A1B;", "a;v=1;"),
+            ("/rooms/a%3Bjsessionid=0A1B", "a;jsessionid=0A1B"),
             ("/rooms/a+b%20c", "a+b c"),
             ("/rooms/%2541%zz", "%41%zz"),
             ("/rooms/%C3%A4\u{e4}", "\u{e4}\u{e4}"),

@@ -1,24 +1,28 @@
 //! [`Proxy`]: admits each client's request, finds its key, and sends it to the key's owner or to the local application.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll};
+use std::sync::{Arc, Mutex};
+use std::task::Poll;
 use std::time::Duration;
 
-use axum::body::{Body, Bytes, HttpBody};
+use axum::body::{Body, HttpBody as _};
 use axum::extract::{ConnectInfo, Request};
-use axum::http::header::{ACCEPT, CONNECTION, HOST, UPGRADE};
+use axum::http::header::{ACCEPT, CONNECTION, FORWARDED, HOST, TRANSFER_ENCODING, UPGRADE};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
+use axum::http::uri::PathAndQuery;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, Version};
 use axum::response::Response;
 use datanode::Route;
+use datanode::internal::body::{MAX_BUFFERED_BYTES, Pipe, Reading, Source};
 use datanode::internal::stream::{self, Gate, Kept};
-use datanode::internal::{RETRY, Relay, has_outcome, headers, overloaded};
+use datanode::internal::{RETRY, Relay, check_head, has_outcome, headers, lock, overloaded};
 use datanode::shard::Error;
-use hyper::body::Frame;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::time::sleep;
 use tonic::Status;
 
 use crate::Rule;
@@ -27,13 +31,17 @@ use crate::path::{Target, classify};
 use crate::refusal::Refusal;
 use crate::region::MAX_DEPTH;
 use crate::regions::Host;
-use crate::upload::{MAX_BUFFERED_BYTES, Upload};
+use crate::upload::Upload;
 
 /// Maximum number of running and waiting requests.
 const MAX_REQUESTS: usize = 1_024;
 
-/// Time limit for forwarding an upload that is never silent.
-const MAX_UPLOAD_TIME: Duration = Duration::from_secs(365 * 86_400);
+/// Time limit for forwarding an upload that is never silent, or a quiet gRPC call.
+const MAX_CALL_TIME: Duration = Duration::from_secs(365 * 86_400);
+
+/// Time after which a gRPC call without a response counts as a stream, if no more than [`QUIET_BYTES`] of it are kept.
+const QUIET_TIME: Duration = Duration::from_secs(1);
+const QUIET_BYTES: usize = 16 << 10;
 
 const DEPTH: HeaderName = HeaderName::from_static("metasrv-depth");
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -52,14 +60,19 @@ pub(crate) enum Port {
     App,
 }
 
-/// A request that has passed all checks. It counts against [`MAX_REQUESTS`] until it is dropped.
+/// A request that has passed all checks. It holds a slot until it is dropped.
 pub(crate) struct Admitted {
     /// The key of a routed request.
     pub key: Option<String>,
     pub parts: Parts,
     pub upload: Upload,
     pub depth: usize,
-    _counted: (OwnedSemaphorePermit, Arc<()>),
+    /// Whether this is a gRPC call that may be a quiet stream. Once the application has it, only its client limits it.
+    pub may_be_quiet: bool,
+    /// Set when nobody waits for the local application's response any more.
+    has_left: AtomicBool,
+    slot: Mutex<Arc<OwnedSemaphorePermit>>,
+    _in_progress: Arc<()>,
 }
 
 impl Admitted {
@@ -69,6 +82,31 @@ impl Admitted {
         let mut request = Request::from_parts(self.parts.clone(), body);
         request.headers_mut().extend((self.depth > 0).then(|| (DEPTH, self.depth.into())));
         Ok(request)
+    }
+
+    pub fn has_left(&self) -> bool {
+        self.has_left.load(Ordering::Relaxed)
+    }
+
+    /// Resolves when the client has left. Use it only in [`Proxy::run_locally`], which is polled once that is so.
+    pub async fn left(&self) {
+        std::future::poll_fn(|_| if self.has_left() { Poll::Ready(()) } else { Poll::Pending }).await
+    }
+}
+
+/// A call of the local application. A handler may outlive its client, so an unfinished call goes on in a task of its own.
+struct LocalCall<'a> {
+    request: &'a Admitted,
+    /// `None` once it has ended.
+    future: Option<BoxFuture<'static, Result<Response, Error>>>,
+}
+
+impl Drop for LocalCall<'_> {
+    fn drop(&mut self) {
+        if let Some(future) = self.future.take() {
+            self.request.has_left.store(true, Ordering::Relaxed);
+            tokio::spawn(future.map(drop));
+        }
     }
 }
 
@@ -90,6 +128,25 @@ pub(crate) struct Proxy {
 pub(crate) fn remove_reserved(headers: &mut HeaderMap) {
     for name in headers.keys().filter(|name| is_reserved(name)).cloned().collect::<Vec<_>>() {
         headers.remove(name);
+    }
+}
+
+/// Returns whether a message has a transfer coding that hyper does not decode. The next hop would lose the header.
+pub(crate) fn has_unknown_coding(headers: &HeaderMap) -> bool {
+    headers::members(headers, TRANSFER_ENCODING)
+        .any(|coding| !coding.eq_ignore_ascii_case("chunked") && !coding.eq_ignore_ascii_case("identity"))
+}
+
+/// Checks a request that comes from a client, and not from another sidecar.
+fn check_request(parts: &Parts) -> Result<(), Refusal> {
+    check_head(parts.uri.path_and_query().map_or("", PathAndQuery::as_str), &parts.headers).map_err(
+        |why| Refusal::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, format!("the request {why}")),
+    )?;
+    match has_unknown_coding(&parts.headers) {
+        true => {
+            Err(Refusal::new(StatusCode::NOT_IMPLEMENTED, "the only supported transfer coding is chunked"))
+        }
+        false => Ok(()),
     }
 }
 
@@ -146,7 +203,7 @@ impl Proxy {
         self.max_streams - self.stream_slots.available_permits()
     }
 
-    pub async fn respond(self: &Arc<Self>, request: Request, port: Port) -> Response {
+    pub async fn respond(self: Arc<Self>, request: Request, port: Port) -> Response {
         let headers = request.headers();
         let is_forwarded =
             port != Port::Public && headers.contains_key(KEYSPACE) && headers::is_forwarded(headers);
@@ -184,6 +241,9 @@ impl Proxy {
         is_forwarded: bool,
     ) -> Result<Response, Refusal> {
         let (config, (mut parts, body)) = (&self.host.config, request.into_parts());
+        if !is_forwarded {
+            check_request(&parts)?;
+        }
         let is_upgrade = normalize(&mut parts, is_forwarded);
         let key = self.find_key(&parts)?;
         if is_forwarded && (key.is_none() || parts.headers.get(KEYSPACE) != self.keyspace.as_ref()) {
@@ -215,43 +275,88 @@ impl Proxy {
         if let Some(slot) = stream_slot.clone().filter(|_| is_upgrade) {
             parts.extensions.insert(Kept(slot));
         }
-        if config.has(Rule::HeadersAreRemoved) {
-            remove_reserved(&mut parts.headers);
-        }
-        if port == Port::Public {
-            append_client(&mut parts);
-        }
-        let counted = (slot, self.relay.forwarder.track_request());
-        // A gRPC client may wait for a response before it ends its request. A sidecar declares the length of a small body.
-        let reads_ahead = !self.host.app.is_http2 && (!is_forwarded || body.size_hint().exact().is_some());
-        let upload = Upload::new(body, reads_ahead, config.call_timeout).await?;
-        let request = Arc::new(Admitted { key, parts, upload, depth, _counted: counted });
-        let response = match &request.key {
-            Some(key) if !is_forwarded => self.forward(key, &request).await?,
-            _ => self.run_in_task(&request).await?,
+        let is_grpc = self.host.app.is_http2 && stream::is_grpc(&parts.headers);
+        self.rewrite_headers(&mut parts, port, is_forwarded, is_grpc);
+        let _in_progress = self.relay.forwarder.track_request();
+        let upload = self.read_upload(body, is_forwarded).await?;
+        let (may_be_quiet, has_left, slot) =
+            (is_grpc && !config.limits_grpc, false.into(), Arc::new(slot).into());
+        let request =
+            Arc::new(Admitted { key, parts, upload, depth, may_be_quiet, has_left, slot, _in_progress });
+        let response = async {
+            match &request.key {
+                Some(key) if !is_forwarded => self.forward(key, &request).await,
+                _ => self.call_locally(&request).await,
+            }
         };
-        request.upload.commit();
+        let response = tokio::select! {
+            biased;
+            response = response => response?,
+            never = self.count_as_stream(&request), if may_be_quiet => match never {},
+        };
+        request.upload.pipe().into_iter().for_each(Pipe::commit);
         if stream::declared_length(&response).is_some_and(|length| length <= MAX_BUFFERED_BYTES as u64) {
             return Ok(response);
         }
-        let kept = match stream_slot.map_or_else(|| self.stream_slot(), Ok) {
-            Ok(slot) => Kept(slot),
+        let slot = match stream_slot.map_or_else(|| self.stream_slot(), Ok) {
+            Ok(slot) => slot,
             Err(error) if request.parts.method.is_safe() => return Err(error.into()),
             // The request has had its effect, so it goes on in its own slot.
-            Err(_) => Kept(request),
+            Err(_) => Arc::clone(&lock(&request.slot)),
         };
-        Ok(response.map(|body| Body::new(Counted { body, _kept: kept })))
+        let reading = Reading { kept: Some(Box::new(slot)), ..Reading::default() };
+        Ok(response.map(|body| Source::new(body, Version::HTTP_11).share().read_once(reading)))
+    }
+
+    fn rewrite_headers(&self, parts: &mut Parts, port: Port, is_forwarded: bool, is_grpc: bool) {
+        if self.host.config.has(Rule::HeadersAreRemoved) {
+            remove_reserved(&mut parts.headers);
+        }
+        if port == Port::Public {
+            append_client(parts);
+        }
+        // Some frameworks ignore an ingress's `X-Forwarded-` headers if a request has `Forwarded`.
+        if !is_forwarded && parts.headers.contains_key(FORWARDED) {
+            headers::append_forwarded(&mut parts.headers, &parts.extensions);
+        }
+        // A gRPC server demands this header, and a proxy in front of the sidecar may have removed it.
+        if is_grpc {
+            headers::accept_trailers(&mut parts.headers);
+        }
+    }
+
+    async fn read_upload(&self, body: Body, is_forwarded: bool) -> Result<Upload, Refusal> {
+        let config = &self.host.config;
+        // A gRPC client may wait for a response before it ends its request. A sidecar declares the length of a small body.
+        let reads_ahead = !self.host.app.is_http2 && (!is_forwarded || body.size_hint().exact().is_some());
+        // The port has already applied the rules of HTTP/2.
+        let mut source = Source::new(body, Version::HTTP_11);
+        if config.has(Rule::HeadersAreRemoved) {
+            source.on_trailers(remove_reserved);
+        }
+        Upload::new(source, reads_ahead, config.call_timeout).await
+    }
+
+    /// Moves a quiet call to the slot of a stream, so that such calls cannot take all slots of requests.
+    async fn count_as_stream(&self, request: &Admitted) -> Infallible {
+        sleep(QUIET_TIME).await;
+        if request.upload.kept_bytes().is_none_or(|bytes| bytes <= QUIET_BYTES)
+            && let Ok(slot) = self.stream_slot()
+        {
+            *lock(&request.slot) = slot;
+        }
+        std::future::pending().await
     }
 
     async fn forward(self: &Arc<Self>, key: &str, request: &Arc<Admitted>) -> Result<Response, Status> {
-        let may_have_effect = &AtomicBool::new(false);
+        let (may_have_effect, attempt_ended) = (&AtomicBool::new(false), &Notify::new());
         let attempt = |route: Route| async move {
-            if !request.upload.can_be_sent() {
+            if request.upload.kept_bytes().is_none() {
                 return Ok(Err(too_large().into()));
             }
             may_have_effect.store(true, Ordering::Relaxed);
             let response = match route.node_id == self.host.config.client.member_id() {
-                true => self.run_in_task(request).await,
+                true => self.call_locally(request).await,
                 false => {
                     let mut outgoing = request.request(|| None)?;
                     outgoing.headers_mut().extend(self.keyspace.clone().map(|name| (KEYSPACE, name)));
@@ -260,6 +365,9 @@ impl Proxy {
             };
             may_have_effect
                 .store(!response.as_ref().is_err_and(|it| has_outcome(it, RETRY)), Ordering::Relaxed);
+            if request.may_be_quiet {
+                attempt_ended.notify_one();
+            }
             response.map(Ok)
         };
         // Each layer of the forwarder would copy the large future.
@@ -267,40 +375,34 @@ impl Proxy {
         // A request whose response is lost may have crashed the application, and would crash the next one too.
         let is_repeatable = !self.host.config.has(Rule::LostResponseIsFinal);
         let silence = self.host.config.call_timeout;
-        let limit = if matches!(request.upload, Upload::Whole(_)) { silence } else { MAX_UPLOAD_TIME };
+        let is_whole = matches!(request.upload, Upload::Whole(_));
+        let limit = if is_whole && !request.may_be_quiet { silence } else { MAX_CALL_TIME };
+        let stalled = async {
+            if !request.may_be_quiet {
+                return request.upload.silence(silence).await;
+            }
+            // The limit applies only to the search for an owner.
+            sleep(silence).await;
+            while may_have_effect.load(Ordering::Relaxed) {
+                attempt_ended.notified().await;
+            }
+        };
         tokio::select! {
             biased;
             response = self.relay.forwarder.forward(key.as_bytes(), is_repeatable, limit, send) => response?,
-            () = request.upload.silence(silence) => Err(match may_have_effect.load(Ordering::Relaxed) {
+            () = stalled => Err(match may_have_effect.load(Ordering::Relaxed) {
                 true => Error::Unknown(format!("the request made no progress for {silence:?}")).into(),
                 false => Error::Retry(format!("no sidecar accepted the request within {silence:?}")).into(),
             }),
         }
     }
 
-    /// Calls the local application. A handler goes on if its client disconnects, so the call has a task of its own.
-    async fn run_in_task(self: &Arc<Self>, request: &Arc<Admitted>) -> Result<Response, Status> {
-        let (proxy, request) = (Arc::clone(self), Arc::clone(request));
-        let task = tokio::spawn(Box::pin(async move { proxy.run_locally(&request).await }));
-        Ok(task.await.map_err(|error| Error::Unknown(error.to_string()))??)
-    }
-}
-
-/// A streamed body, and its slot.
-struct Counted {
-    body: Body,
-    _kept: Kept,
-}
-
-impl HttpBody for Counted {
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        Pin::new(&mut self.body).poll_frame(cx)
+    async fn call_locally(self: &Arc<Self>, request: &Arc<Admitted>) -> Result<Response, Status> {
+        let (proxy, admitted) = (Arc::clone(self), Arc::clone(request));
+        let mut call = LocalCall { request, future: None };
+        let response = call.future.insert(Box::pin(async move { proxy.run_locally(&admitted).await })).await;
+        call.future = None;
+        Ok(response?)
     }
 }
 

@@ -33,6 +33,9 @@ impl Refusal {
         let mut response = Response::new(Body::empty());
         *response.headers_mut() = match self {
             Refusal::Invalid(StatusCode::NOT_FOUND, why) => grpc_status(Code::Unimplemented, &why),
+            Refusal::Invalid(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, why) => {
+                grpc_status(Code::ResourceExhausted, &why)
+            }
             Refusal::Invalid(_, why) => grpc_status(Code::InvalidArgument, &why),
             Refusal::Failed(status) if has_outcome(&status, RETRY) => {
                 grpc_status(Code::Unavailable, status.message())

@@ -8,6 +8,7 @@ use axum::body::Bytes;
 use datanode::internal::lock;
 use datanode::{Epoch, KeyRange, RegionId, RegionLeaseHandle, RegionRole, WriteGuard};
 use tokio::sync::{Notify, OnceCell, watch};
+use tokio::time::Instant;
 
 use crate::hooks;
 
@@ -28,6 +29,8 @@ pub(crate) struct Region {
     ended: Notify,
     /// Set once the hook `close` has returned.
     pub forgotten: OnceCell<()>,
+    /// The time until which a task holds a guard for the handlers of cancelled calls.
+    pub cancelled_until: Mutex<Option<Instant>>,
     /// Whether a work call has returned.
     pub has_worked: AtomicBool,
     /// The load since the last heartbeat.
@@ -68,6 +71,7 @@ impl Region {
             activity,
             ended,
             forgotten,
+            cancelled_until: Mutex::default(),
             has_worked,
             reads,
             writes,

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use datanode::internal::{Metrics, Operation, lock};
+use datanode::internal::{CallError, Metrics, Operation, lock};
 use datanode::shard::Error;
 use datanode::{
     Abilities, Clock as _, Epoch, HandleControl, HandlerError, HeartbeatResponseHandler, KeyRange,
@@ -21,7 +21,7 @@ use rustix::process::Signal;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::app::{App, CallError};
+use crate::app::App;
 use crate::child::Child;
 use crate::hooks::{Hook, NO_HOOKS, Reply};
 use crate::liveness::Busy;
@@ -153,9 +153,17 @@ impl Host {
         calls.iter().filter(is_suspect).map(|call| call.region.0).collect()
     }
 
+    /// Returns the length of the leases that metasrv grants.
+    pub fn lease(&self) -> Duration {
+        match self.lease_ms.load(Ordering::Relaxed) {
+            0 => USUAL_LEASE,
+            millis => Duration::from_millis(millis),
+        }
+    }
+
     fn scaled(&self, margin: Duration) -> Duration {
-        match Duration::from_millis(self.lease_ms.load(Ordering::Relaxed)) {
-            lease if lease.is_zero() || lease >= USUAL_LEASE => margin,
+        match self.lease() {
+            lease if lease >= USUAL_LEASE => margin,
             lease => margin.mul_f64(lease.div_duration_f64(USUAL_LEASE)),
         }
     }

@@ -13,7 +13,9 @@
 //! # }
 //! ```
 
+pub(crate) mod body;
 pub(crate) mod client;
+pub(crate) mod connection;
 pub(crate) mod headers;
 pub(crate) mod listener;
 pub(crate) mod relay;
@@ -27,16 +29,17 @@ use axum::body::{Body, Bytes, HttpBody as _};
 use axum::extract::{FromRequest as _, FromRequestParts, RawPathParams, Request, State};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
-use axum::http::{StatusCode, Uri};
+use axum::http::{StatusCode, Uri, Version};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use futures_util::future::OptionFuture;
 use tokio::time::timeout;
 use tonic::Status;
 
+use self::body::Source;
 pub use self::listener::{Listener, serve};
 use self::relay::{Relay, check_outcome, from_status, marked_response};
-use self::stream::{Ending, Upgrade};
+use self::stream::{Asked, Ending, Upgrade};
 use super::{Error, Node, Shard};
 use crate::Route;
 
@@ -156,6 +159,11 @@ impl<S: Shard> Proxy<S> {
         if headers::is_forwarded(&parts.headers) {
             return self.run_as_owner(key, request, next).await.unwrap_or_else(|status| from_status(&status));
         }
+        let target = parts.uri.path_and_query().map_or("", |target| target.as_str());
+        if let Err(why) = connection::check_head(target, &parts.headers) {
+            return (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, format!("the request {why}\n"))
+                .into_response();
+        }
         let forwarder = &self.node.forwarder;
         let body = match read_body(request, forwarder.limit).await {
             Ok(body) => body,
@@ -175,7 +183,7 @@ impl<S: Shard> Proxy<S> {
                 let request = Request::from_parts(parts, body);
                 match route.node_id == self.node.id() {
                     true => self.run_as_owner(key, request, next).await,
-                    false => self.relay.send(key.as_bytes(), &route, request).await,
+                    false => self.send_to_owner(key, &route, request).await,
                 }
             }
         };
@@ -183,6 +191,23 @@ impl<S: Shard> Proxy<S> {
             .forward(key.as_bytes(), is_idempotent, forwarder.limit, send)
             .await
             .unwrap_or_else(|status| from_status(&status))
+    }
+
+    async fn send_to_owner(
+        &self,
+        key: &str,
+        route: &Route,
+        mut request: Request,
+    ) -> Result<Response, Status> {
+        if !headers::count_hop(&mut request) {
+            return Ok(StatusCode::NO_CONTENT.into_response());
+        }
+        let (mut parts, body) = request.into_parts();
+        // The client's `Connection` must not remove the entry of this node.
+        let is_upgrade = headers::wants_upgrade(&parts.headers);
+        headers::remove_hop_by_hop(&mut parts.headers, is_upgrade);
+        headers::append_forwarded(&mut parts.headers, &parts.extensions);
+        self.relay.send(key.as_bytes(), route, Request::from_parts(parts, body)).await
     }
 
     async fn run_locally(&self, request: Request, next: Next) -> Result<Response, Status> {
@@ -193,7 +218,7 @@ impl<S: Shard> Proxy<S> {
     async fn run_as_owner(&self, key: &str, mut request: Request, next: Next) -> Result<Response, Status> {
         let region = self.node.shared.locate(key.as_bytes()).ok().and_then(|(_, region)| region);
         let state_ended = OptionFuture::from(region.map(|region| region.state_ended()));
-        let mut upgrade = None;
+        let (asked, mut upgrade) = (Asked::new(request.method(), request.version()), None);
         if let Some(client) = Upgrade::take(&mut request) {
             // The handler gets one end of a pipe instead of the client's connection, which could not be taken back.
             let (for_handler, pipe) = stream::upgrade_pipe().await.map_err(Error::Retry)?;
@@ -216,7 +241,9 @@ impl<S: Shard> Proxy<S> {
                 response
             }
             None if stream::declared_length(&response).is_some() => response,
-            None => stream::end_with(response, ended()),
+            None => {
+                stream::end_with(response.map(|body| Source::new(body, Version::HTTP_11)), asked, ended())
+            }
         })
     }
 }

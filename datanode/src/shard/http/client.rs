@@ -1,176 +1,238 @@
-//! [`PeerClient`]: sends requests to other nodes, in plaintext or with the cluster's mutual TLS.
+//! [`Client`]: sends requests to a sidecar's application or to other nodes, and tells whether a failed one has arrived.
 
+use std::error::Error;
 use std::io;
-use std::pin::Pin;
 use std::sync::OnceLock;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
-use axum::body::Body;
+use axum::BoxError;
+use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
-use axum::http::header::TE;
+use axum::http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use axum::http::uri::{PathAndQuery, Scheme};
 use axum::http::{HeaderValue, Uri};
 use axum::response::Response;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use hyper::rt::{Read, ReadBufCursor, Write};
-use hyper_util::client::legacy::connect::{Connect, Connected, Connection, HttpConnector};
-use hyper_util::client::legacy::{Builder, Client};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::client::legacy;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioIo;
 use metasrv_client::root_cause;
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tonic::codegen::Service;
 
-use crate::shard::{Error, Result};
+use super::connection::socket::Outgoing;
+use super::connection::{
+    self, APP_CONNECT_TIMEOUT, HTTP2_PROTOCOL, PEER_CONNECT_TIMEOUT, PROTOCOL, Receiver, TLS_CONNECT_TIMEOUT,
+};
+use crate::shard;
 use crate::tls::resolve::Resolver;
 use crate::tls::{self, ClientTls};
 
-/// The protocol that nodes offer each other through ALPN.
-pub(super) const PROTOCOL: &[u8] = b"http/1.1";
+/// The reason why a request has no complete response.
+#[derive(Debug)]
+pub enum CallError {
+    /// The server has not processed the request.
+    NotSent(String),
+    /// The server may still be handling the request.
+    Broken(String),
+    /// The server has reset the request's HTTP/2 stream, as a gRPC server does for other requests.
+    Reset(String),
+}
 
-/// The protocol of nodes that also speak HTTP/2.
-pub(super) const HTTP2_PROTOCOL: &[u8] = b"h2";
+/// Returns the error with which an HTTP/2 server has ended a stream.
+fn remote_cause<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a h2::Error> {
+    let mut causes = std::iter::successors(Some(error), |&cause| cause.source());
+    causes.find_map(|cause| cause.downcast_ref::<h2::Error>()).filter(|cause| cause.is_remote())
+}
 
-/// Number of unread bytes that one HTTP/2 stream may hold.
-pub const STREAM_WINDOW: u32 = 256 << 10;
+impl CallError {
+    /// Classifies the failure of a request that the server may have processed.
+    pub fn broken(error: &(dyn Error + 'static)) -> CallError {
+        match remote_cause(error).is_some_and(h2::Error::is_reset) {
+            true => CallError::Reset(root_cause(error)),
+            false => CallError::Broken(root_cause(error)),
+        }
+    }
 
-/// The same for a connection. It is large, so that streams with stalled readers do not block the others.
-pub const CONNECTION_WINDOW: u32 = 1 << 30;
+    fn without_response(error: &legacy::Error) -> CallError {
+        // Section 8.7 of RFC 9113: the server has not processed a stream that it refuses, or that its GOAWAY excludes.
+        let is_refused = |cause: &h2::Error| {
+            let refusal = if cause.is_go_away() { h2::Reason::NO_ERROR } else { h2::Reason::REFUSED_STREAM };
+            cause.reason() == Some(refusal)
+        };
+        match error.is_connect() || remote_cause(error).is_some_and(is_refused) {
+            true => CallError::NotSent(root_cause(error)),
+            false => CallError::broken(error),
+        }
+    }
+}
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+#[derive(Clone)]
+enum Connector {
+    /// Connects to the application, whatever host a request names.
+    #[cfg_attr(not(feature = "internal"), allow(dead_code))]
+    App(std::net::SocketAddr),
+    Peer(HttpConnector<Resolver>),
+    SecurePeer(tls::client::Connector),
+}
 
-/// Time limit for connecting, together with the TLS handshake.
-const TLS_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+impl Service<Uri> for Connector {
+    type Response = TokioIo<Outgoing>;
+    type Error = BoxError;
+    type Future = BoxFuture<'static, Result<Self::Response, BoxError>>;
 
-const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-const MAX_IDLE_CONNECTIONS_PER_NODE: usize = 256;
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        Poll::Ready(Ok(()))
+    }
 
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let connector = self.clone();
+        let connect = async move {
+            Ok(TokioIo::new(match connector {
+                Connector::App(addr) => {
+                    let stream = timeout(APP_CONNECT_TIMEOUT, TcpStream::connect(addr)).await;
+                    Outgoing::to_app(stream.map_err(io::Error::from)??)
+                }
+                Connector::Peer(mut tcp) => Outgoing::to_peer(tcp.call(uri).await?.into_inner(), |tcp| tcp),
+                Connector::SecurePeer(mut tls) => {
+                    let stream = timeout(TLS_CONNECT_TIMEOUT, tls.call(uri)).await;
+                    Outgoing::to_peer(stream.map_err(io::Error::from)??.into_inner(), |tls| tls.get_ref().0)
+                }
+            }))
+        };
+        connect.boxed()
+    }
+}
+
+/// An HTTP client with a pool of connections.
+pub struct Client {
+    pool: legacy::Client<Connector, Body>,
+    is_http2: bool,
+}
+
+impl Client {
+    /// Returns a client for a sidecar's application. Without `is_pooled`, it opens a connection for each request.
+    #[cfg(feature = "internal")]
+    pub fn for_app(addr: std::net::SocketAddr, is_http2: bool, is_pooled: bool) -> Client {
+        let mut builder = connection::client(Receiver::App, is_http2);
+        if !is_pooled {
+            builder.pool_max_idle_per_host(0);
+        }
+        Client { pool: builder.build(Connector::App(addr)), is_http2 }
+    }
+
+    fn for_peers(connector: Connector, is_http2: bool) -> Client {
+        Client { pool: connection::client(Receiver::Peer, is_http2).build(connector), is_http2 }
+    }
+
+    /// Sends a request with an absolute URI, and returns once the response's head has arrived.
+    pub async fn send(&self, mut request: Request) -> Result<Response, CallError> {
+        // hyper would drop the body of a GET if its length is unknown.
+        if !self.is_http2
+            && request.body().size_hint().exact().is_none()
+            && !request.headers().contains_key(CONTENT_LENGTH)
+        {
+            request.headers_mut().insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+        }
+        let response =
+            self.pool.request(request).await.map_err(|error| CallError::without_response(&error))?;
+        Ok(response.map(Body::new))
+    }
+}
+
+/// Sends requests to other nodes, in plaintext or with the cluster's mutual TLS.
 pub(super) struct PeerClient {
-    plain: Client<HttpConnector<Resolver>, Body>,
+    plain: Client,
     /// The TLS settings with which the node connects to metasrv.
     tls: Option<ClientTls>,
     /// Created at the first request to a node with TLS, so that unreadable files fail only that request.
-    secure: OnceLock<Client<TlsConnector, Body>>,
-    is_http2: bool,
+    secure: OnceLock<Client>,
 }
 
 impl PeerClient {
     pub fn new(tls: Option<&ClientTls>, is_http2: bool) -> PeerClient {
         let mut connector = HttpConnector::new_with_resolver(Resolver::default());
-        connector.set_nodelay(true);
-        connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        PeerClient {
-            plain: pooled(connector, is_http2),
-            tls: tls.cloned(),
-            secure: OnceLock::new(),
-            is_http2,
-        }
+        connector.set_connect_timeout(Some(PEER_CONNECT_TIMEOUT));
+        let plain = Client::for_peers(Connector::Peer(connector), is_http2);
+        PeerClient { plain, tls: tls.cloned(), secure: OnceLock::new() }
     }
 
-    fn secure(&self, addr: &str) -> Result<&Client<TlsConnector, Body>> {
+    fn secure(&self, addr: &str) -> shard::Result<&Client> {
         if let Some(client) = self.secure.get() {
             return Ok(client);
         }
-        let unusable = |why: &str| Error::Retry(format!("the node at {addr} expects TLS, but {why}"));
+        let unusable = |why: &str| shard::Error::Retry(format!("the node at {addr} expects TLS, but {why}"));
         let tls = self.tls.as_ref().ok_or_else(|| unusable("this node has no TLS settings"))?;
+        let is_http2 = self.plain.is_http2;
         let tls = tls
-            .offering(if self.is_http2 { HTTP2_PROTOCOL } else { PROTOCOL })
+            .offering(if is_http2 { HTTP2_PROTOCOL } else { PROTOCOL })
             .map_err(|error| unusable(&error.to_string()))?;
-        Ok(self.secure.get_or_init(|| pooled(TlsConnector(tls::client::Connector(tls)), self.is_http2)))
+        Ok(self
+            .secure
+            .get_or_init(|| Client::for_peers(Connector::SecurePeer(tls::client::Connector(tls)), is_http2)))
     }
 
-    /// Sends a request to `addr`. The error is [`Error::Retry`] only if the request was not sent.
-    pub async fn send(&self, addr: &str, has_tls: bool, mut request: Request) -> Result<Response> {
+    /// Sends a request to `addr`. The error is `Retry` only if the node has not processed the request.
+    pub async fn send(&self, addr: &str, has_tls: bool, mut request: Request) -> shard::Result<Response> {
         let path = std::mem::take(request.uri_mut()).into_parts().path_and_query;
         let target =
             Uri::builder().scheme(if has_tls { Scheme::HTTPS } else { Scheme::HTTP }).authority(addr);
         *request.uri_mut() = target
             .path_and_query(path.unwrap_or(PathAndQuery::from_static("/")))
             .build()
-            .map_err(|error| Error::Retry(format!("{addr} is not a valid HTTP address: {error}")))?;
-        if self.is_http2 {
-            accept_trailers(&mut request);
+            .map_err(|error| shard::Error::Retry(format!("{addr} is not a valid HTTP address: {error}")))?;
+        let client = if has_tls { self.secure(addr)? } else { &self.plain };
+        let failed = |why| format!("the request to {addr} failed: {why}");
+        client.send(request).await.map_err(|error| match error {
+            CallError::NotSent(why) => shard::Error::Retry(failed(why)),
+            CallError::Broken(why) | CallError::Reset(why) => shard::Error::Unknown(failed(why)),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Sends a request over HTTP/2, and returns its error, if there is one within an hour. `serve` gets the connection.
+    async fn error_of<F: Future>(serve: impl FnOnce(TcpStream) -> F) -> Option<shard::Error> {
+        let (listener, client) =
+            (TcpListener::bind("127.0.0.1:0").await.unwrap(), PeerClient::new(None, true));
+        let addr = listener.local_addr().unwrap().to_string();
+        let serve = async { serve(listener.accept().await.unwrap().0).await };
+        tokio::select! {
+            sent = client.send(&addr, false, Request::default()) => sent.err(),
+            _ = timeout(Duration::from_secs(3_600), serve) => None,
         }
-        let sent = if has_tls { self.secure(addr)?.request(request) } else { self.plain.request(request) };
-        let response = sent.await.map_err(|error| {
-            let why = format!("the request to {addr} failed: {}", root_cause(&error));
-            if error.is_connect() { Error::Retry(why) } else { Error::Unknown(why) }
-        })?;
-        Ok(response.map(Body::new))
-    }
-}
-
-/// Announces that the response may have trailers, which a gRPC server demands.
-pub fn accept_trailers(request: &mut Request) {
-    request.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
-}
-
-/// Returns the settings that all HTTP clients of a node share.
-pub fn builder(is_http2: bool) -> Builder {
-    let mut builder = Client::builder(TokioExecutor::new());
-    builder
-        .pool_timer(TokioTimer::new())
-        .http2_only(is_http2)
-        .http2_initial_stream_window_size(STREAM_WINDOW)
-        .http2_initial_connection_window_size(CONNECTION_WINDOW);
-    builder
-}
-
-fn pooled<C: Connect + Clone>(connector: C, is_http2: bool) -> Client<C, Body> {
-    builder(is_http2)
-        .pool_idle_timeout(IDLE_TIMEOUT)
-        .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS_PER_NODE)
-        .build(connector)
-}
-
-#[derive(Clone)]
-struct TlsConnector(tls::client::Connector);
-
-impl Service<Uri> for TlsConnector {
-    type Response = TlsConnection;
-    type Error = io::Error;
-    type Future = BoxFuture<'static, io::Result<TlsConnection>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.0.poll_ready(context)
     }
 
-    fn call(&mut self, uri: Uri) -> Self::Future {
-        let connect = timeout(TLS_CONNECT_TIMEOUT, self.0.call(uri));
-        async { Ok(TlsConnection(TokioIo::new(Box::new(connect.await??.into_inner())))) }.boxed()
-    }
-}
-
-/// A TLS stream with the trait [`Connection`], which hyper's client requires.
-struct TlsConnection(TokioIo<tls::dial::Connection>);
-
-impl Connection for TlsConnection {
-    fn connected(&self) -> Connected {
-        Connected::new()
-    }
-}
-
-impl Read for TlsConnection {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: ReadBufCursor<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buffer)
-    }
-}
-
-impl Write for TlsConnection {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, bytes)
+    #[tokio::test]
+    async fn a_peer_that_answers_no_ping_is_dead() {
+        let error = error_of(async |socket| {
+            let mut connection = h2::server::handshake(socket).await.unwrap();
+            let _call = connection.accept().await;
+            tokio::time::pause();
+            std::future::pending::<()>().await
+        });
+        assert!(matches!(error.await, Some(shard::Error::Unknown(_))));
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
+    #[tokio::test]
+    async fn only_a_refused_stream_had_no_effect() {
+        for (reason, is_retry) in [(h2::Reason::REFUSED_STREAM, true), (h2::Reason::NO_ERROR, false)] {
+            let error = error_of(async |socket| {
+                let mut connection = h2::server::handshake(socket).await.unwrap();
+                connection.accept().await.unwrap().unwrap().1.send_reset(reason);
+                connection.accept().await;
+                std::future::pending::<()>().await
+            });
+            assert_eq!(matches!(error.await.unwrap(), shard::Error::Retry(_)), is_retry, "{reason:?}");
+        }
     }
 }

@@ -3,8 +3,8 @@
 use std::net::{IpAddr, SocketAddr};
 
 use axum::extract::{ConnectInfo, OriginalUri, Request};
-use axum::http::header::{CONNECTION, COOKIE, FORWARDED, HOST, MAX_FORWARDS, UPGRADE, VIA};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Version};
+use axum::http::header::{CONNECTION, COOKIE, FORWARDED, HOST, MAX_FORWARDS, TE, UPGRADE, VIA};
+use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, Version};
 use axum::response::Response;
 
 /// The id of the node that forwarded a request.
@@ -60,11 +60,27 @@ pub(super) fn count_hop(request: &mut Request) -> bool {
     limit > 0
 }
 
+/// Appends the client's address to `Forwarded`. `extensions` are those of the request.
+pub fn append_forwarded(headers: &mut HeaderMap, extensions: &Extensions) {
+    let client = match extensions.get::<ConnectInfo<SocketAddr>>().map(|info| info.0.ip().to_canonical()) {
+        Some(IpAddr::V4(ip)) => format!("for={ip}"),
+        Some(IpAddr::V6(ip)) => format!("for=\"[{ip}]\""),
+        None => "for=unknown".to_owned(),
+    };
+    if let Ok(client) = HeaderValue::try_from(client) {
+        headers.append(FORWARDED, client);
+    }
+}
+
+/// Announces that the response may have trailers.
+pub fn accept_trailers(headers: &mut HeaderMap) {
+    headers.insert(TE, HeaderValue::from_static("trailers"));
+}
+
 /// Turns a received request into the one for the next hop.
 pub fn prepare_request(request: &mut Request, gateway: &Gateway, is_upgrade: bool) {
-    let mut extensions = std::mem::take(request.extensions_mut());
     // A nested router has removed its prefix from the URI.
-    if let Some(OriginalUri(uri)) = extensions.remove() {
+    if let Some(OriginalUri(uri)) = std::mem::take(request.extensions_mut()).remove() {
         *request.uri_mut() = uri;
     }
     let version = std::mem::replace(request.version_mut(), Version::HTTP_11);
@@ -81,27 +97,20 @@ pub fn prepare_request(request: &mut Request, gateway: &Gateway, is_upgrade: boo
     {
         headers.insert(COOKIE, joined);
     }
-    let client = match extensions.get::<ConnectInfo<SocketAddr>>().map(|info| info.0.ip().to_canonical()) {
-        Some(IpAddr::V4(ip)) => format!("for={ip}"),
-        Some(IpAddr::V6(ip)) => format!("for=\"[{ip}]\""),
-        None => "for=unknown".to_owned(),
-    };
-    if let Ok(client) = HeaderValue::try_from(client) {
-        headers.append(FORWARDED, client);
-    }
 }
 
 /// Turns the owner's response into the one for the client.
-pub fn prepare_response(response: &mut Response, gateway: &Gateway, is_upgrade: bool) {
+pub fn prepare_response<B>(response: &mut Response<B>, gateway: &Gateway, is_upgrade: bool) {
     let version = std::mem::replace(response.version_mut(), Version::HTTP_11);
     pass_on(response.headers_mut(), version, gateway, is_upgrade);
 }
 
-/// Removes the headers of the previous connection, except those that ask for an upgrade if `is_upgrade`.
+/// Removes the headers of the previous connection, except `TE: trailers`, and those that ask for an upgrade if `is_upgrade`.
 pub fn remove_hop_by_hop(headers: &mut HeaderMap, is_upgrade: bool) {
     // Many messages have none of these, and one scan costs less than a lookup for each.
     if headers.keys().any(|name| HOP_BY_HOP.contains(&name.as_str())) {
         let protocols: Vec<HeaderValue> = headers.get_all(UPGRADE).iter().cloned().collect();
+        let accepts_trailers = members(headers, TE).any(|coding| coding.eq_ignore_ascii_case("trailers"));
         let named = members(headers, CONNECTION).filter(|name| !HOP_BY_HOP.contains(name));
         let mut removed: Vec<HeaderName> = named.filter_map(|name| name.parse().ok()).collect();
         removed.extend(headers.keys().filter(|name| HOP_BY_HOP.contains(&name.as_str())).cloned());
@@ -110,6 +119,9 @@ pub fn remove_hop_by_hop(headers: &mut HeaderMap, is_upgrade: bool) {
             .into_iter()
             .filter(|_| is_upgrade)
             .for_each(|protocol| _ = headers.append(UPGRADE, protocol));
+        if accepts_trailers {
+            accept_trailers(headers);
+        }
     }
     if is_upgrade {
         headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));

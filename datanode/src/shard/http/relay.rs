@@ -12,9 +12,10 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tonic::Status;
 
+use super::body::Source;
 use super::client::PeerClient;
 use super::headers::{self, Gateway};
-use super::stream::{self, Ending, Upgrade};
+use super::stream::{self, Asked, Ending, Upgrade};
 use crate::Route;
 use crate::shard::Error;
 use crate::shard::error::{OUTCOME, RETRY, UNKNOWN, has_outcome, status_with_outcome};
@@ -61,23 +62,23 @@ impl Relay {
 
     /// Sends a request to the key's owner, which is another node.
     pub async fn send(&self, key: &[u8], route: &Route, mut request: Request) -> Result<Response, Status> {
-        if !headers::count_hop(&mut request) {
-            return Ok(StatusCode::NO_CONTENT.into_response());
-        }
-        let upgrade = Upgrade::take(&mut request);
+        let (asked, upgrade) = (Asked::new(request.method(), request.version()), Upgrade::take(&mut request));
         headers::prepare_request(&mut request, &self.gateway, upgrade.is_some());
         request.headers_mut().insert(headers::FORWARDED_BY, self.gateway.id.clone());
         let has_tls = self.forwarder.routes.has_tls(route);
         let client = self.http2.as_ref().filter(|_| upgrade.is_none()).unwrap_or(&self.client);
         let mut response = client.send(&route.node_addr, has_tls, request).await?;
         let upgrade = upgrade.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS);
+        let version = response.version();
         headers::prepare_response(&mut response, &self.gateway, upgrade.is_some());
         // The owner ends the stream too, unless it is paused or has an older version.
         let ended = || Ending::at(self.owner_changed(key, route.node_id));
         let Some(client) = upgrade else {
             let response = check_outcome(response).await?;
-            let is_whole = stream::declared_length(&response).is_some_and(|length| length <= self.ends_above);
-            return Ok(if is_whole { response } else { stream::end_with(response, ended()) });
+            if stream::declared_length(&response).is_some_and(|length| length <= self.ends_above) {
+                return Ok(response);
+            }
+            return Ok(stream::end_with(response.map(|body| Source::new(body, version)), asked, ended()));
         };
         let owner = hyper::upgrade::on(&mut response).await;
         let owner = owner.map_err(|error| Error::Unknown(format!("the upgrade failed: {error}")))?;

@@ -3,24 +3,25 @@
 use std::any::Any;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, Waker, ready};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
-use axum::body::{Body, Bytes, HttpBody};
+use axum::body::{Body, HttpBody as _};
 use axum::http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, UPGRADE};
-use axum::http::{HeaderMap, HeaderValue, Request, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Version};
 use axum::response::Response;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use hyper::body::Frame;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream, ReadBuf};
 use tokio::sync::oneshot;
+use tokio::time::sleep;
 use tonic::Code;
 
+use super::body::{Reading, Source, WhenCut};
+use super::connection::HALF_CLOSED_TIMEOUT;
 use super::headers::wants_upgrade;
-use crate::mutex::lock;
 
 /// Capacity of the pipe to the handler of an upgraded connection, in each direction.
 const PIPE_BYTES: usize = 64 << 10;
@@ -55,10 +56,6 @@ impl Ending {
     }
 }
 
-fn passes(gate: Option<&Gate>, direction: Direction) -> bool {
-    gate.is_none_or(|gate| gate(direction))
-}
-
 fn has_type(headers: &HeaderMap, prefix: &str) -> bool {
     let start = headers.get(CONTENT_TYPE).and_then(|value| value.as_bytes().get(..prefix.len()));
     start.is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
@@ -85,67 +82,52 @@ pub fn grpc_status(code: Code, message: &str) -> HeaderMap {
 
 /// Returns the length of a response's body, if it is known in advance.
 pub fn declared_length(response: &Response) -> Option<u64> {
+    // The response to a HEAD request declares a length, and has no body.
+    let empty = response.body().is_end_stream().then_some(0);
     let declared = || response.headers().get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
-    response.body().size_hint().exact().or_else(declared)
+    empty.or_else(|| response.body().size_hint().exact()).or_else(declared)
+}
+
+/// The parts of a request that decide how its client learns of a cut.
+#[derive(Clone, Copy)]
+pub struct Asked {
+    is_get: bool,
+    is_http2: bool,
+}
+
+impl Asked {
+    /// Describes a request as it was received.
+    pub fn new(method: &Method, version: Version) -> Asked {
+        Asked { is_get: method == Method::GET, is_http2: version == Version::HTTP_2 }
+    }
+
+    fn when_cut(self, response: &HeaderMap) -> WhenCut {
+        match response {
+            // `EventSource` reconnects after a normal end. It can only send a GET.
+            headers if self.is_get && is_events(headers) => WhenCut::End,
+            headers if self.is_http2 && is_grpc(headers) => {
+                WhenCut::Trailers(|| grpc_status(Code::Unknown, ENDED))
+            }
+            _ => WhenCut::Fail,
+        }
+    }
 }
 
 /// Makes a response end early. That drops its body, also if the client has stopped reading.
-pub fn end_with(response: Response, Ending { mut ended, gate }: Ending) -> Response {
-    // Server-sent events may end anywhere. No other body must seem complete.
-    let last = match response.headers() {
-        headers if is_events(headers) => None,
-        headers if is_grpc(headers) => Some(Ok(Frame::trailers(grpc_status(Code::Unknown, ENDED)))),
-        _ => Some(Err(axum::Error::new(ENDED))),
-    };
-    response.map(|body| {
-        let source = Arc::new(Mutex::new(Source { body: Some(body), reader: None }));
-        let (shared, (is_read, dropped)) = (Arc::clone(&source), oneshot::channel::<()>());
+pub fn end_with(response: Response<Source>, asked: Asked, Ending { mut ended, gate }: Ending) -> Response {
+    let when_cut = asked.when_cut(response.headers());
+    response.map(|source| {
+        let (pipe, (is_read, dropped)) = (source.share(), oneshot::channel::<()>());
+        let cut = pipe.cutter();
         tokio::spawn(async move {
             tokio::select! {
-                () = &mut ended => {}
+                () = &mut ended => cut(),
                 _ = dropped => {}
             }
-            let Source { reader, .. } = std::mem::take(&mut *lock(&shared));
-            reader.into_iter().for_each(Waker::wake);
         });
-        Body::new(EndingBody { source, gate, last, _is_read: is_read })
+        let gate = gate.map(|gate| (gate, Direction::ToClient));
+        pipe.read_once(Reading { gate, when_cut, kept: Some(Box::new(is_read)) })
     })
-}
-
-#[derive(Default)]
-struct Source {
-    /// `None` once the stream was ended.
-    body: Option<Body>,
-    reader: Option<Waker>,
-}
-
-struct EndingBody {
-    source: Arc<Mutex<Source>>,
-    gate: Option<Gate>,
-    /// The last item of a stream that is ended early.
-    last: Option<Result<Frame<Bytes>, axum::Error>>,
-    _is_read: oneshot::Sender<()>,
-}
-
-impl HttpBody for EndingBody {
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let EndingBody { source, gate, last, .. } = self.get_mut();
-        let mut source = lock(source);
-        source.reader = Some(cx.waker().clone());
-        if let Some(body) = &mut source.body {
-            match ready!(Pin::new(body).poll_frame(cx)) {
-                Some(Ok(_)) if !passes(gate.as_ref(), Direction::ToClient) => source.body = None,
-                frame => return Poll::Ready(frame),
-            }
-        }
-        Poll::Ready(last.take())
-    }
 }
 
 /// A request extension whose value lives as long as the request's upgraded connection.
@@ -167,11 +149,13 @@ impl Upgrade {
     }
 }
 
-/// Copies between the client's upgraded connection and `server`, until both have closed or the stream is ended.
+/// Copies between the client's upgraded connection and `server`, until both have closed or the stream is ended. Once the
+/// server has closed, the client has [`HALF_CLOSED_TIMEOUT`] to do so.
 pub async fn relay(upgrade: Upgrade, server: impl AsyncRead + AsyncWrite + Unpin, ending: Ending) {
-    let Ending { mut ended, gate } = ending;
+    let (Ending { mut ended, gate }, (is_open, closed)) = (ending, oneshot::channel::<()>());
     let copy = async move {
-        let (Upgrade { client, _kept }, mut server) = (upgrade, Gated { server, gate });
+        let (Upgrade { client, _kept }, mut server) =
+            (upgrade, Gated { server, gate, is_open: Some(is_open) });
         if let Ok(client) = client.await {
             // Either peer sees the failure as the end of its connection.
             let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut server).await;
@@ -181,6 +165,7 @@ pub async fn relay(upgrade: Upgrade, server: impl AsyncRead + AsyncWrite + Unpin
         biased;
         () = &mut ended => {}
         () = copy => {}
+        () = closed.then(|_| sleep(HALF_CLOSED_TIMEOUT)) => {}
     }
 }
 
@@ -188,11 +173,14 @@ pub async fn relay(upgrade: Upgrade, server: impl AsyncRead + AsyncWrite + Unpin
 struct Gated<Server> {
     server: Server,
     gate: Option<Gate>,
+    /// Dropped after the server's last byte.
+    is_open: Option<oneshot::Sender<()>>,
 }
 
 impl<Server> Gated<Server> {
     fn check(&self, direction: Direction) -> io::Result<()> {
-        if passes(self.gate.as_ref(), direction) { Ok(()) } else { Err(io::Error::other(ENDED)) }
+        let passes = self.gate.as_ref().is_none_or(|gate| gate(direction));
+        if passes { Ok(()) } else { Err(io::Error::other(ENDED)) }
     }
 }
 
@@ -203,7 +191,11 @@ impl<Server: AsyncRead + Unpin> AsyncRead for Gated<Server> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        ready!(Pin::new(&mut self.server).poll_read(cx, buffer))?;
+        // A failure counts as a close, so that the client still gets the bytes before it.
+        let _ = ready!(Pin::new(&mut self.server).poll_read(cx, buffer));
+        if buffer.filled().len() == before {
+            self.is_open = None;
+        }
         Poll::Ready(self.check(Direction::ToClient).inspect_err(|_| buffer.set_filled(before)))
     }
 }
@@ -241,4 +233,36 @@ pub(super) async fn upgrade_pipe() -> Result<(OnUpgrade, DuplexStream), String> 
     };
     let near = upgrade.await.map_err(|error| format!("could not prepare the upgrade: {error}"))?;
     Ok((near, far))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::io::duplex;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    /// Closes one end of a relayed connection, and returns whether the relay ends within `limit`.
+    async fn ends_within(limit: Duration, server_closes: bool) -> bool {
+        let ((upgraded, mut client), (near, mut server)) = (upgrade_pipe().await.unwrap(), duplex(64));
+        let (closing, other) =
+            if server_closes { (&mut server, &mut client) } else { (&mut client, &mut server) };
+        closing.write_all(b"bye").await.unwrap();
+        closing.shutdown().await.unwrap();
+        let relay =
+            relay(Upgrade { client: upgraded, _kept: None }, near, Ending::at(std::future::pending()));
+        let has_ended = timeout(limit, relay).await.is_ok();
+        let mut received = String::new();
+        other.read_to_string(&mut received).await.unwrap();
+        assert_eq!(received, "bye");
+        has_ended
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_server_s_close_limits_the_life_of_a_stream() {
+        assert!(ends_within(Duration::from_secs(30), true).await);
+        assert!(!ends_within(Duration::from_secs(3_600), false).await);
+    }
 }

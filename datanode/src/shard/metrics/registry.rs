@@ -83,14 +83,18 @@ impl Metrics {
         if let Some(buffer) = &lock(&self.stripes[STRIPE.with(|index| *index)].0)[operation as usize] {
             buffer.observe(seconds);
         }
+        error.into_iter().for_each(|error| self.count_error(operation, error));
+    }
+
+    /// Counts an error of an operation whose duration is already recorded.
+    pub fn count_error(&self, operation: Operation, error: &Error) {
         let kind = match error {
-            None => return,
-            Some(error) if error.is_overloaded() => "overloaded",
-            Some(Error::Retry(_)) => "retry",
-            Some(Error::Fenced { .. }) => "fenced",
-            Some(Error::Rejected(_)) => "rejected",
-            Some(Error::Failed(_)) => "failed",
-            Some(Error::Unknown(_)) => "unknown",
+            error if error.is_overloaded() => "overloaded",
+            Error::Retry(_) => "retry",
+            Error::Fenced { .. } => "fenced",
+            Error::Rejected(_) => "rejected",
+            Error::Failed(_) => "failed",
+            Error::Unknown(_) => "unknown",
         };
         self.errors.with_label_values(&[OPERATIONS[operation as usize], kind]).inc();
     }

@@ -42,7 +42,7 @@ async fn start_node(metasrv: &TestMetasrv, id: u64, store: Memory) -> String {
     let routes = axum::Router::new()
         .route("/{key}/headers", any(headers))
         .route("/{key}/socket", get(socket))
-        .route("/{key}/events", get(async move || endless("text/event-stream")))
+        .route("/{key}/events", any(async move || endless("text/event-stream")))
         .route("/{key}/download", get(async move || endless("text/csv")));
     tokio::spawn(serve(Listener::plain(tcp), forward(routes, &node, "key")));
     addr
@@ -78,7 +78,7 @@ async fn read_until(socket: &mut TcpStream, end: &str) -> String {
 #[tokio::test]
 async fn a_forwarded_message_has_the_headers_that_a_gateway_must_send() {
     let (_metasrv, _, addrs) = start().await;
-    let headers = "connection: X-Secret, keep-alive\r\nx-secret: 1\r\nte: trailers\r\nupgrade: h2c\r\nvia: 1.1 edge\r\n\
+    let headers = "connection: X-Secret, keep-alive\r\nx-secret: 1\r\nte: gzip, trailers\r\nupgrade: h2c\r\nvia: 1.1 edge\r\n\
                    metasrv-forwarded: 9\r\nauthorization: kept\r\nmax-forwards: 3\r\n";
     let (_, response) = send(&addrs[1], "OPTIONS /a/headers", headers, "}.").await;
     for expected in [
@@ -89,10 +89,11 @@ async fn a_forwarded_message_has_the_headers_that_a_gateway_must_send() {
         r#""host": "example""#,
         r#""authorization": "kept""#,
         r#""max-forwards": "2""#,
+        r#""te": "trailers""#,
     ] {
         assert!(response.contains(expected), "{expected}: {response}");
     }
-    for removed in ["x-secret", "x-private", "trailers", "h2c"] {
+    for removed in ["x-secret", "x-private", "gzip", "h2c"] {
         assert!(!response.contains(removed), "{removed}: {response}");
     }
     let (_, response) = send(&addrs[1], "OPTIONS /a/headers", "max-forwards: 0\r\n", "\r\n\r\n").await;
@@ -100,6 +101,14 @@ async fn a_forwarded_message_has_the_headers_that_a_gateway_must_send() {
     let (_, response) =
         send(&addrs[1], "GET /a/headers", "metasrv-forwarded: 3\r\nvia: 1.1 metasrv-3\r\n", "}.").await;
     assert!(response.contains("node 2 got"), "a request takes one hop: {response}");
+
+    // Each request also has `Host`.
+    for (count, status) in [(255, "HTTP/1.1 200"), (256, "HTTP/1.1 431")] {
+        for addr in &addrs[..2] {
+            let (_, response) = send(addr, "GET /a/headers", &"a: b\r\n".repeat(count), "\r\n\r\n").await;
+            assert!(response.starts_with(status), "{count}: {response}");
+        }
+    }
 }
 
 #[tokio::test]
@@ -110,7 +119,7 @@ async fn sockets_and_streams_pass_any_node_and_end_when_their_key_moves() {
         socket.write_all(b"ping").await.unwrap();
         assert_eq!(read_until(socket, "ping").await, "ping");
     };
-    let (mut moving, mut staying) = (Vec::new(), Vec::new());
+    let (mut moving, mut close_delimited, mut staying) = (Vec::new(), Vec::new(), Vec::new());
     for addr in &addrs[..2] {
         let (mut socket, response) = send(addr, "GET /a/socket", upgrade, "node 1.").await;
         assert!(
@@ -119,12 +128,14 @@ async fn sockets_and_streams_pass_any_node_and_end_when_their_key_moves() {
         );
         echo(&mut socket).await;
         moving.push((socket, ""));
-        for (path, rest) in [("events", "0\r\n\r\n"), ("download", "")] {
-            moving.push((
-                send(addr, &format!("GET /a/{path}"), "connection: close\r\n", "node 1.\r\n").await.0,
-                rest,
-            ));
+        for (line, rest) in [("GET /a/events", "0\r\n\r\n"), ("POST /a/events", ""), ("GET /a/download", "")]
+        {
+            moving.push((send(addr, line, "connection: close\r\n", "node 1.\r\n").await.0, rest));
         }
+        let mut socket = TcpStream::connect(addr).await.unwrap();
+        socket.write_all(b"GET /a/download HTTP/1.0\r\n\r\n").await.unwrap();
+        read_until(&mut socket, "node 1.").await;
+        close_delimited.push(socket);
         staying.push(send(addr, "GET /z/socket", upgrade, "node 1.").await.0);
     }
 
@@ -132,7 +143,11 @@ async fn sockets_and_streams_pass_any_node_and_end_when_their_key_moves() {
     for (mut socket, expected) in moving {
         let mut rest = String::new();
         timeout(LIMIT, socket.read_to_string(&mut rest)).await.expect("the stream ends").unwrap();
-        assert_eq!(rest, expected, "only events end as if they were complete");
+        assert_eq!(rest, expected, "only the events of a GET end as if they were complete");
+    }
+    for mut socket in close_delimited {
+        let end = timeout(LIMIT, socket.read_u8()).await.expect("the stream ends");
+        assert_eq!(end.unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
     }
     for socket in &mut staying {
         echo(socket).await;
