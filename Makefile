@@ -40,7 +40,7 @@ include tools/proof.mk tools/upgrade.mk
 	deep-system build-system heavy-tests system-clusters deployment-tests sampled-interruptions simulations doc-tests deep-tools tools-tests \
 	test-manual test-sql-recipes test-install test-machines test-current-etcd test-export test-small-datanode test-compose test-kubernetes test-package \
 	lint lint-format lint-clippy lint-features lint-python lint-page lint-examples lint-workflows fmt fmt-page \
-	etcd current-etcd postgres chromium nginx curl nftables lint-tools page-tools zookeeper deploy-tools helm s3 python-example applications languages promtool mdbook
+	etcd current-etcd postgres chromium nginx curl h2load nftables lint-tools page-tools zookeeper deploy-tools helm s3 python-example applications languages promtool mdbook
 
 help:
 	@echo 'Run and build'
@@ -135,7 +135,7 @@ build-gate: etcd
 	@$(call build_with,postgres s3 curl nftables languages lint-tools page-tools)
 
 build-system: etcd
-	@$(call build_with,postgres s3 curl languages current-etcd python-example applications deploy-tools promtool chromium nginx nftables mdbook)
+	@$(call build_with,postgres s3 curl languages current-etcd python-example applications deploy-tools promtool chromium nginx h2load nftables mdbook)
 
 check-tiers:
 	@if $(CARGO) nextest --version >/dev/null 2>&1; then python3 tools/check-tiers.py; else $(SKIP) $@ 'it needs cargo-nextest'; fi
@@ -374,6 +374,10 @@ chromium:
 # The console is tested behind nginx, and the tutorials use curl.
 nginx curl:
 	@sh tools/install-program.sh $@
+
+# The sidecar is tested with this client of HTTP/2.
+h2load:
+	@sh tools/install-program.sh $@ nghttp2-client
 
 # The fault harness drops established connections with it.
 nftables:

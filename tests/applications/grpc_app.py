@@ -1,4 +1,7 @@
-"""A grpcio server whose messages are plain bytes. With addresses as arguments, checks it through each."""
+"""A grpcio server whose messages are plain bytes. With addresses as arguments, checks it through each.
+
+With the name of a scenario and one address, runs that scenario.
+"""
 
 import os
 import queue
@@ -8,6 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 
 import grpc
+
+ROOM = [("room", "a")]
 
 
 def echo(request, context):
@@ -25,10 +30,24 @@ def repeat(request, context):
         time.sleep(0.05)
 
 
+def quiet(request, _context):
+    time.sleep(float(request))
+    yield request
+
+
+def fail(request, context):
+    if request == b"late":
+        context.send_initial_metadata(())
+        time.sleep(0.2)
+    raise RuntimeError("a defect")
+
+
 def serve():
     methods = {
         "Echo": grpc.unary_unary_rpc_method_handler(echo),
         "Repeat": grpc.unary_stream_rpc_method_handler(repeat),
+        "Quiet": grpc.unary_stream_rpc_method_handler(quiet),
+        "Fail": grpc.unary_unary_rpc_method_handler(fail),
         "Count": grpc.stream_unary_rpc_method_handler(lambda requests, _: b"%d" % sum(map(len, requests))),
         "Talk": grpc.stream_stream_rpc_method_handler(lambda requests, _: requests),
     }
@@ -43,7 +62,7 @@ def code_of(call):
 
 
 def check(addr):
-    channel, room = grpc.insecure_channel(addr), {"metadata": [("room", "a")]}
+    channel, room = grpc.insecure_channel(addr), {"metadata": ROOM}
     unary = channel.unary_unary("/test.Rooms/Echo")
     for message in (b"hello", os.urandom(3 << 20)):
         reply, call = unary.with_call(message, **room)
@@ -65,7 +84,30 @@ def check(addr):
     return dict(call.trailing_metadata())["pid"]
 
 
-if sys.argv[1:]:
+def many(channel):
+    unary, count = channel.unary_unary("/test.Rooms/Echo"), channel.stream_unary("/test.Rooms/Count")
+
+    def call(_):
+        return unary(b"x", metadata=ROOM), count(iter([b"x"]), metadata=ROOM)
+
+    assert list(ThreadPoolExecutor(4).map(call, range(10_000))) == [(b"x", b"1")] * 10_000
+
+
+def wait_quietly(channel):
+    assert list(channel.unary_stream("/test.Rooms/Quiet")(b"33", metadata=ROOM, timeout=300)) == [b"33"]
+
+
+def fail_each_way(channel):
+    assert channel.unary_unary("/test.Rooms/Echo").future(b"fail", metadata=ROOM).code() == grpc.StatusCode.NOT_FOUND
+    for message in (b"early", b"late"):
+        assert channel.unary_unary("/test.Rooms/Fail").future(message, metadata=ROOM).code() == grpc.StatusCode.UNKNOWN
+
+
+SCENARIOS = {scenario.__name__: scenario for scenario in (many, wait_quietly, fail_each_way)}
+
+if sys.argv[1:] and sys.argv[1] in SCENARIOS:
+    SCENARIOS[sys.argv[1]](grpc.insecure_channel(sys.argv[2]))
+elif sys.argv[1:]:
     assert len(set(ThreadPoolExecutor().map(check, sys.argv[1:]))) == 1
 else:
     serve()

@@ -2,6 +2,7 @@
 //!
 //! `guarantees` and `streams` test each guarantee of docs/build/sidecar.md. The deep suite `system` runs each again without its
 //! rule. `applications` runs the servers in `tests/applications/`, whose dependencies `make applications` installs.
+//! `transparency` generates exchanges, and compares them with and without sidecars.
 
 mod applications;
 mod cluster;
@@ -9,6 +10,7 @@ mod guarantees;
 mod healing;
 mod mistakes;
 mod streams;
+mod transparency;
 
 use std::time::Duration;
 

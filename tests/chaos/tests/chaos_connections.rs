@@ -1,14 +1,16 @@
-//! Faults of the connections between sidecars and a leader that stays alive. All settings are the defaults.
+//! Faults of a sidecar's connections: to a leader that stays alive, to another sidecar, and from clients.
 
 use std::time::Duration;
 
 use metasrv_chaos::world::network::Network;
 use metasrv_tests::etcd::Etcd;
+use metasrv_tests::http::get;
 use metasrv_tests::metactl::{self, Run};
 use metasrv_tests::place::Place;
 use metasrv_tests::replica::Replica;
 use metasrv_tests::sidecar::{Apps, Sidecar};
-use metasrv_tests::wait::eventually;
+use metasrv_tests::wait::{eventually, within};
+use metasrv_tests::websocket::WebSocket;
 use tempfile::TempDir;
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -152,4 +154,46 @@ async fn writes_resume_after_all_replicas_were_replaced_and_the_network_was_cut(
     let healed = metasrv_tests::sidecar::seconds();
     site.apps.call("work", LONG, |call| call.began > healed).await.unwrap();
     site.shows("status", "every region has a writer").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_connections_of_peers_and_clients_end_and_quiet_ones_stay() {
+    if crate::lacks_namespaces() {
+        return;
+    }
+    let mut site = Site::start().await;
+    // With this limit, only the end of its connection ends a request.
+    let flags = "--route /keys/{key} --regions 1 --call-timeout 10m";
+    let (owner, place) = (site.apps.start(flags).await, site.apps.place.clone());
+    site.shows("status", "every region has a writer").await;
+    site.apps.place = site.network.place("other").unwrap();
+    let other = site.apps.start(flags).await;
+    let join = async |sidecar: &Sidecar, key: &str| {
+        let mut socket = WebSocket::connect(&sidecar.addr, &format!("/keys/{key}/socket")).await.unwrap();
+        socket.exchange("hello").await.unwrap();
+        socket
+    };
+    let (mut idle, mut busy, _vanished) =
+        (join(&other, "a").await, join(&other, "a").await, join(&owner, "a").await);
+    assert_eq!(get(&other.addr, "/keys/a").await.unwrap().status, 200);
+
+    site.network.lose_connections(&place, 1, true).unwrap();
+    let mut quiet = join(&owner, "b").await;
+    let ends = async { tokio::join!(idle.receive(), busy.exchange("hello"), get(&other.addr, "/keys/a")) };
+    let (idle, busy, request) = within(LONG, "the other sidecar notices", ends).await;
+    assert_eq!((idle, busy, request.unwrap().status), (None, None, 504));
+    assert_eq!(get(&other.addr, "/keys/a").await.unwrap().status, 200);
+
+    let mut relayed = join(&other, "b").await;
+    eventually(5 * LONG, "the application notices", async || {
+        let calls = site.apps.calls("request");
+        calls
+            .iter()
+            .find(|it| it.body == "/keys/a/socket" && !it.has_ended)
+            .map_or(Ok(()), |it| Err(format!("{it:?}")))
+    })
+    .await;
+    for socket in [&mut quiet, &mut relayed] {
+        socket.exchange("hello").await.expect("a quiet connection stays");
+    }
 }

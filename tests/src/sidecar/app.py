@@ -151,6 +151,20 @@ class Handler(BaseHTTPRequestHandler):
                 while True:
                     self.wfile.write(bytes(1 << 16))
             return None
+        if action == "rows":
+            with suppress(OSError):
+                self.wfile.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
+                while True:
+                    self.wfile.write(b"1000\r\n" + b"row\n" * 1024 + b"\r\n")
+                    time.sleep(0.05)
+            return None
+        if action == "outlive":
+            # As Node does, this closes the connection of a client that has left, and lets the handler go on.
+            self.rfile.read(1)
+            self.connection.shutdown(socket.SHUT_RDWR)
+            log(next(SERIALS), hook="left", body=self.path)
+            wait(serial, lambda: not knobs().get("stuck_requests"))
+            return None
         if action == "count":
             MEMORY[own["metasrv-place"]] = MEMORY.get(own["metasrv-place"], 0) + 1
             return 200, str(MEMORY[own["metasrv-place"]])

@@ -24,6 +24,7 @@ guarantees! {
     a_nested_request_does_not_block_a_move: "--without NestedRequestsPass";
     a_slow_close_precedes_the_next_open: "--without SlowStopIsReported", "--without CloseIsBeforeReport";
     one_application_runs_while_its_sidecar_owns: "--without ChildHoldsGuard";
+    a_move_waits_for_the_handler_of_a_cancelled_request: "--without CancelledCallHoldsGuard";
 }
 
 impl Site {
@@ -136,6 +137,25 @@ async fn a_nested_request_does_not_block_a_move(without: &str) -> Verdict {
     require(reply.status == 200 && reply.body.contains(&format!("\"pid\": {},", first.app)), || {
         reply.to_string()
     })
+}
+
+async fn a_move_waits_for_the_handler_of_a_cancelled_request(without: &str) -> Verdict {
+    let mut site = Site::start("10s", without).await;
+    site.apps.set(json!({ "stuck_requests": true }));
+    let (first, second) = site.pair(ONE_REGION, 1).await;
+    let client = send_head(&second.addr, "GET /keys/a/outlive", "").await.unwrap();
+    site.request_for("/keys/a/outlive").await;
+    drop(client);
+    site.apps.call("left", LONG, |_| true).await.unwrap();
+    let release = async {
+        first.process.wait_for_log("stopped writing to a region").await;
+        let early = site.apps.call("close", Duration::from_secs(2), |_| true).await;
+        site.apps.set(json!({}));
+        require(early.is_err(), || format!("{early:?} has not waited"))
+    };
+    let (moved, waited) = tokio::join!(site.migrate(site.apps.calls("open")[0].region(), &second), release);
+    moved.unwrap();
+    waited
 }
 
 /// Increments a counter in memory for each of several keys, and checks that each has reached `value`.
