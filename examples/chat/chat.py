@@ -7,7 +7,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from fastapi import FastAPI, WebSocket, WebSocketDisconnect
+from fastapi import Depends, FastAPI, HTTPException, Request, WebSocket, WebSocketDisconnect
 from fastapi.responses import FileResponse
 from pydantic import BaseModel
 
@@ -42,7 +42,13 @@ def connect() -> sqlite3.Connection:
     return database
 
 
-@app.post("/metasrv/v1/open")
+async def from_sidecar(request: Request) -> None:
+    """Refuses a hook that a client has sent."""
+    if request.headers.get("metasrv-hook") != os.environ["METASRV_HOOK_TOKEN"]:
+        raise HTTPException(404)
+
+
+@app.post("/metasrv/v1/open", dependencies=[Depends(from_sidecar)])
 async def load(region: Region) -> None:
     query = "SELECT name, place, history FROM rooms WHERE place >= ? AND place < ?"
     with closing(connect()) as database:
@@ -50,7 +56,7 @@ async def load(region: Region) -> None:
             rooms[name] = Room(place, json.loads(history))
 
 
-@app.post("/metasrv/v1/close")
+@app.post("/metasrv/v1/close", dependencies=[Depends(from_sidecar)])
 async def save(region: Region) -> None:
     # A process that was paused saves late, and must not replace what a newer owner has saved.
     upsert = """INSERT INTO rooms VALUES (?, ?, ?, ?) ON CONFLICT (name)

@@ -17,7 +17,7 @@ class Handler(BaseHTTPRequestHandler):
     protocol_version, disable_nagle_algorithm = "HTTP/1.1", True
 
     def respond(self, body: bytes) -> tuple[int, bytes]:
-        if self.path == "/metasrv/v1/close":
+        if self.path == "/metasrv/v1/close" and self.headers["metasrv-hook"] == os.environ["METASRV_HOOK_TOKEN"]:
             call = json.loads(body)
             REGIONS.pop((call["region"], call["epoch"]), None)
             return 200, b""

@@ -20,13 +20,16 @@ func work(response http.ResponseWriter, request *http.Request) {
 			http.Error(response, fmt.Sprint(cause), http.StatusInternalServerError)
 		}
 	}()
+	if token := request.Header.Get("metasrv-hook"); token == "" || token != os.Getenv("METASRV_HOOK_TOKEN") {
+		http.NotFound(response, request)
+		return
+	}
 	var call struct {
 		Region, Epoch uint64
 		Start, End    string
 	}
 	if err := json.NewDecoder(request.Body).Decode(&call); err != nil {
-		http.Error(response, err.Error(), http.StatusBadRequest)
-		return
+		panic(err)
 	}
 	load := 0
 	for number := 0; number < 20; number++ {

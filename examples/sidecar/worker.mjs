@@ -27,6 +27,7 @@ function work({ region, epoch, start, end }) {
 }
 
 createServer(async (request, response) => {
+  if (request.headers["metasrv-hook"] !== (env.METASRV_HOOK_TOKEN ?? null)) return response.writeHead(404).end();
   try {
     const reply = request.url === "/metasrv/v1/work" ? work(await json(request)) : {};
     response.end(JSON.stringify(reply));

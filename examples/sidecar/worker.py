@@ -25,6 +25,8 @@ def work(region: int, epoch: int, start: str, end: str) -> dict[str, int]:
 class Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         call = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        if self.headers["metasrv-hook"] != os.environ["METASRV_HOOK_TOKEN"]:
+            return self.send_error(404)
         is_work = self.path == "/metasrv/v1/work"
         try:
             reply = work(call["region"], call["epoch"], call["start"], call["end"]) if is_work else {}

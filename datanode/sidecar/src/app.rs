@@ -9,14 +9,16 @@ use axum::body::{Body, Bytes, HttpBody as _};
 use axum::extract::Request;
 use axum::http::header::{CONTENT_TYPE, HOST};
 use axum::http::uri::{Authority, PathAndQuery, Scheme};
-use axum::http::{Extensions, HeaderValue, Method, StatusCode, Uri};
+use axum::http::{Extensions, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use axum::response::Response;
 use datanode::internal::body::MAX_BUFFERED_BYTES;
 use datanode::internal::{CallError, Client, HangUp, is_harmless_head, lock};
 use futures_util::StreamExt as _;
 use hyper_util::client::legacy::connect::{Connected, capture_connection};
+use ring::rand::{SystemRandom, generate};
 use tokio::time::Instant;
 
+use crate::hooks::hex;
 use crate::liveness::Liveness;
 
 /// Time for which no connection is reused after the application has closed one without a response.
@@ -24,6 +26,9 @@ const DISTRUST: Duration = Duration::from_secs(60);
 
 /// Maximum size of a hook's response body.
 pub(crate) const MAX_HOOK_BYTES: usize = 64 << 10;
+
+/// The header that carries [`App::hook_token`].
+const HOOK: HeaderName = HeaderName::from_static("metasrv-hook");
 
 /// The result of a client's request.
 pub(crate) enum Sent<T> {
@@ -39,6 +44,8 @@ pub(crate) struct App {
     pub addr: SocketAddr,
     pub is_http2: bool,
     pub liveness: Arc<Liveness>,
+    /// The secret that marks the sidecar's own calls. A client could smuggle a fixed mark in a body that its server ignores.
+    pub hook_token: String,
     authority: Authority,
     /// The client for clients' requests.
     pooled: Client,
@@ -59,7 +66,10 @@ fn hang_up(connection: &Connected) {
 
 impl App {
     pub fn new(addr: SocketAddr, is_http2: bool) -> Result<App, String> {
+        let token =
+            generate::<[u8; 16]>(&SystemRandom::new()).map_err(|_| "the system has no random numbers")?;
         Ok(App {
+            hook_token: hex(&token.expose()),
             addr,
             is_http2,
             liveness: Arc::default(),
@@ -145,6 +155,7 @@ impl App {
     pub async fn call(&self, path: &'static str, json: Option<Bytes>) -> Result<Response, CallError> {
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = PathAndQuery::from_static(path).into();
+        request.headers_mut().extend(HeaderValue::from_str(&self.hook_token).ok().map(|token| (HOOK, token)));
         if let Some(json) = json {
             (*request.method_mut(), *request.body_mut()) = (Method::POST, json.into());
             request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));

@@ -50,7 +50,7 @@ impl KeySource {
             None if text == "host" => Source::Host,
             Some(("header", name)) => match token(name)? {
                 name if name == HOST => Source::Host,
-                name if UNSTABLE.contains(&name.as_str()) || is_reserved(&name) => {
+                name if UNSTABLE.contains(&name.as_str()) || is_reserved(&name) || rewrites_path(&name) => {
                     return Err(format!("the header {name} cannot be a key, because sidecars change it"));
                 }
                 name => Source::Header(name),
@@ -65,6 +65,12 @@ impl KeySource {
         let lines = |name: &HeaderName| headers.get_all(name).into_iter().map(HeaderValue::as_bytes);
         let (key, is_secret) = match &self.0 {
             Source::Header(name) => {
+                let differs = |(other, value): &(&HeaderName, &HeaderValue)| {
+                    is_alias(name, other) && headers.get(name) != Some(value)
+                };
+                if let Some((alias, _)) = headers.iter().find(differs) {
+                    return Err(format!("the header {alias} could be taken for the key {name}"));
+                }
                 let values = lines(name).map(String::from_utf8_lossy);
                 (only(values, name.as_str())?, [AUTHORIZATION, PROXY_AUTHORIZATION].contains(name))
             }
@@ -84,9 +90,23 @@ impl KeySource {
     }
 }
 
-/// Returns whether only a sidecar may set a header. Some servers treat an underscore as a hyphen.
+/// Returns whether only a sidecar may set a header. Servers in the tradition of CGI treat any punctuation as a hyphen.
 pub(crate) fn is_reserved(name: &HeaderName) -> bool {
-    name.as_str().strip_prefix("metasrv").is_some_and(|rest| rest.starts_with(['-', '_']))
+    name.as_str()
+        .strip_prefix("metasrv")
+        .is_some_and(|rest| rest.starts_with(|it: char| it.is_ascii_punctuation()))
+}
+
+/// Returns whether gunicorn takes a header from loopback for a part of the request's path.
+pub(crate) fn rewrites_path(name: &HeaderName) -> bool {
+    matches!(name.as_str(), "script_name" | "path_info")
+}
+
+/// Returns whether two different names are the same for a server in the tradition of CGI.
+fn is_alias(name: &HeaderName, other: &HeaderName) -> bool {
+    let is_same = |(a, b): (u8, u8)| a == b || (a.is_ascii_punctuation() && b.is_ascii_punctuation());
+    let [name, other] = [name, other].map(HeaderName::as_str);
+    name.len() == other.len() && name != other && name.bytes().zip(other.bytes()).all(is_same)
 }
 
 /// Returns the key in the first source that has one. Fails if that source has two different values.
@@ -147,6 +167,9 @@ mod tests {
         assert!(key("query:room", "/?room=a&room=b", &[]).is_err());
         assert!(key("query:room", "/?room=&room=b", &[]).is_err());
         assert!(key("header:room", "/", &[("room", "a"), ("room", "b")]).is_err());
+        assert!(key("header:x-room", "/", &[("x_room", "a")]).is_err());
+        assert!(key("header:x-room", "/", &[("x-room", "a"), ("x.room", "b")]).is_err());
+        assert!(key("header:x-room", "/", &[("x-room", "a"), ("x_room", "a"), ("xxroom", "b")]).is_ok());
         assert!(key("cookie:id", "/", &[("cookie", "id=a"), ("cookie", "x=1; id=b")]).is_err());
     }
 

@@ -141,6 +141,7 @@ impl Sidecar {
             .map_err(|why| format!("{why}. Stop the process that uses the port, or change --app-port"))?;
         let app = App::new(app_addr, config.has_http2)?;
         command.env("PORT", app_addr.port().to_string()).env("METASRV_SIDECAR", format!("http://{own_addr}"));
+        command.env("METASRV_HOOK_TOKEN", &app.hook_token);
         let child =
             Child::new(command).map_err(|error| format!("cannot supervise the application: {error}"))?;
         let (descriptors, host) = (Descriptors::raise(), Arc::new(Host::new(config, app, child)));

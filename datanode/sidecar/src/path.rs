@@ -10,6 +10,9 @@ use percent_encoding::percent_decode_str;
 /// The first segment of all hooks.
 const RESERVED: &str = "metasrv";
 
+/// The characters at which some server splits a path.
+const SEPARATORS: [char; 2] = ['/', '\\'];
+
 /// Number of times that a chain of proxies and frameworks is assumed to decode a path.
 const MAX_DECODINGS: usize = 3;
 
@@ -87,7 +90,7 @@ fn decode(text: &str) -> Cow<'_, str> {
 /// parameters after a semicolon.
 fn lenient_segments(decoded: &str) -> impl Iterator<Item = &str> {
     decoded
-        .split(['/', '\\'])
+        .split(SEPARATORS)
         .filter_map(|segment| segment.split(';').next())
         .filter(|segment| !segment.is_empty())
 }
@@ -127,8 +130,26 @@ fn names_hook(path: &str) -> bool {
     false
 }
 
+/// Returns the part of a path that a URL parser keeps, if it takes the first segment for a host.
+fn after_host(path: &str) -> Option<&str> {
+    let host = path.strip_prefix(SEPARATORS)?.strip_prefix(SEPARATORS)?.trim_start_matches(SEPARATORS);
+    host.get(host.find(SEPARATORS)? + 1..)
+}
+
 /// Classifies a path. The first matching pattern applies.
 pub(crate) fn classify(routes: &[RoutePattern], path: &str) -> Target {
+    let target = classify_whole(routes, path);
+    let paths = [path.into(), decode(path)];
+    let mut rests = paths.iter().filter(|_| target != Target::Hook).filter_map(|path| after_host(path));
+    let other = rests.find_map(|rest| match classify_whole(routes, &format!("/{rest}")) {
+        Target::Local => None,
+        Target::Hook => Some(Target::Hook),
+        _ => Some(Target::Invalid("a routed path must not follow two separators and a host")),
+    });
+    other.unwrap_or(target)
+}
+
+fn classify_whole(routes: &[RoutePattern], path: &str) -> Target {
     let Some(relative) = path.strip_prefix('/') else {
         return Target::Invalid("the path must begin with a slash");
     };
@@ -142,6 +163,9 @@ pub(crate) fn classify(routes: &[RoutePattern], path: &str) -> Target {
     }
     let segments: Vec<Cow<'_, str>> = relative.split('/').map(decode).collect();
     if let Some(at) = routes.iter().find_map(|route| route.find_key(&segments, |a, b| a == b)) {
+        if relative.split('/').take(at + 1).any(|segment| segment.contains('\\')) {
+            return Target::Invalid("a backslash in or before the key must be written as %5C");
+        }
         let segment = without_session(relative.split('/').nth(at).unwrap_or_default());
         return match percent_decode_str(&segment).decode_utf8() {
             Ok(key) => Target::Owner(key.into_owned()),
@@ -181,8 +205,16 @@ mod tests {
         ] {
             assert_eq!(target(path), Target::Owner(key.to_owned()), "{path}");
         }
-        for path in ["/", "/rooms", "/rooms/", "/roomsx/a", "/v/2/users", "/metasrv-x", "/a/metasrv/v1/work"]
-        {
+        for path in [
+            "/",
+            "/rooms",
+            "/rooms/",
+            "/roomsx/a",
+            "/v/2/users",
+            "/metasrv-x",
+            "/a/metasrv/v1/work",
+            "//static/a",
+        ] {
             assert_eq!(target(path), Target::Local, "{path}");
         }
     }
@@ -203,6 +235,11 @@ mod tests {
             "/rooms/%2e%2e%2Fmetasrv/v1/work",
             "/a/..;/metasrv/v1/work",
             "/a\\..\\metasrv/v1/work",
+            "//x/metasrv/v1/close",
+            "/\\x/metasrv/v1/close",
+            "///a@x:1\\metasrv/v1/close",
+            "//x%2Fy@z/metasrv/v1/close",
+            "/%2Fx/metasrv/v1/close",
         ] {
             assert_eq!(target(path), Target::Hook, "{path}");
         }
@@ -211,6 +248,10 @@ mod tests {
             "/x/../rooms/a",
             "/rooms/a/../b",
             "//rooms/a",
+            "//x/rooms/a",
+            "/\\x\\rooms/a",
+            "/rooms/a\\b",
+            "/v/2\\users\\ada/users/bob",
             "/rooms//a",
             "/ROOMS/a",
             "/rooms%2Fa",

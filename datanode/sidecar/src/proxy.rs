@@ -26,7 +26,7 @@ use tokio::time::sleep;
 use tonic::Status;
 
 use crate::Rule;
-use crate::key::{self, is_reserved};
+use crate::key::{self, is_reserved, rewrites_path};
 use crate::path::{Target, classify};
 use crate::refusal::Refusal;
 use crate::region::MAX_DEPTH;
@@ -126,7 +126,16 @@ pub(crate) struct Proxy {
 
 /// Removes the headers that only a sidecar may set.
 pub(crate) fn remove_reserved(headers: &mut HeaderMap) {
-    for name in headers.keys().filter(|name| is_reserved(name)).cloned().collect::<Vec<_>>() {
+    remove_if(headers, is_reserved);
+}
+
+/// Removes the fields with which a client could pose as a sidecar, or change the path that the application sees.
+fn remove_forged(fields: &mut HeaderMap) {
+    remove_if(fields, |name| is_reserved(name) || rewrites_path(name));
+}
+
+fn remove_if(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> bool) {
+    for name in headers.keys().filter(|name| is_removed(name)).cloned().collect::<Vec<_>>() {
         headers.remove(name);
     }
 }
@@ -310,7 +319,7 @@ impl Proxy {
 
     fn rewrite_headers(&self, parts: &mut Parts, port: Port, is_forwarded: bool, is_grpc: bool) {
         if self.host.config.has(Rule::HeadersAreRemoved) {
-            remove_reserved(&mut parts.headers);
+            remove_forged(&mut parts.headers);
         }
         if port == Port::Public {
             append_client(parts);
@@ -332,7 +341,7 @@ impl Proxy {
         // The port has already applied the rules of HTTP/2.
         let mut source = Source::new(body, Version::HTTP_11);
         if config.has(Rule::HeadersAreRemoved) {
-            source.on_trailers(remove_reserved);
+            source.on_trailers(remove_forged);
         }
         Upload::new(source, reads_ahead, config.call_timeout).await
     }

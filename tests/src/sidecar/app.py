@@ -124,6 +124,8 @@ class Handler(BaseHTTPRequestHandler):
             log(next(SERIALS), hook="upload", body=self.path)
         body, serial = self.rfile.read(int(self.headers.get("Content-Length", 0))), next(SERIALS)
         hook = self.path.removeprefix("/metasrv/v1/") if self.path.startswith("/metasrv/v1/") else "request"
+        if hook != "request" and self.headers["metasrv-hook"] != os.environ.get("METASRV_HOOK_TOKEN"):
+            return self.reply(403, "no token")
         if hook == "ping":
             return self.reply(200, "")
         log(serial, hook=hook, body=self.path if hook == "request" else json.loads(body))

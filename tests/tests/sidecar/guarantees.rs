@@ -242,9 +242,13 @@ async fn a_client_reaches_no_hook_and_sets_no_header(without: &str) -> Verdict {
     let mut site = Site::start("5s", without).await;
     let (first, second) = site.pair(ROUTE, 4).await;
     for sidecar in [&first, &second] {
-        for path in
-            ["/metasrv/v1/ping", "/%6detasrv/v1/work", "/keys/a/../../metasrv/v1/open", "//metasrv/v1/close"]
-        {
+        for path in [
+            "/metasrv/v1/ping",
+            "/%6detasrv/v1/work",
+            "/keys/a/../../metasrv/v1/open",
+            "//metasrv/v1/close",
+            "//x/metasrv/v1/close",
+        ] {
             let reply = Client::new(&sidecar.addr).request("POST", path, "{}").await.unwrap();
             require(reply.status == 404, || format!("{path}: {reply}"))?;
         }
@@ -255,6 +259,8 @@ async fn a_client_reaches_no_hook_and_sets_no_header(without: &str) -> Verdict {
             "metasrv-depth",
             "metasrv-other",
             "metasrv-keyspace",
+            "metasrv-hook",
+            "metasrv.hook",
         ];
         let client =
             names.into_iter().fold(Client::new(&sidecar.addr), |client, name| client.with_header(name, "99"));

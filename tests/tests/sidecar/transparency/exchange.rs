@@ -250,6 +250,7 @@ impl Generator {
             ("forwarded", "for=203.0.113.7;host=shop.example;proto=https"),
             ("via", "1.1 ingress"),
             ("max-forwards", "0"),
+            ("script_name", "/keys"),
             ("cookie", "a=1"),
             ("cookie", "b=2"),
         ];

@@ -131,7 +131,7 @@ impl Case<'_> {
             let (manual, [sent, got]) = (self.manual, [direct, proxied].map(|it| joined(it, name, "\n")));
             let is_extended =
                 got.as_ref().is_some_and(|got| got.starts_with(sent.as_deref().unwrap_or_default()));
-            let is_reserved = name.starts_with("metasrv");
+            let is_reserved = name.starts_with("metasrv") || name == "script_name";
             let is_explained = match name.as_str() {
                 _ if is_reserved && sent.is_some() => {
                     // An epoch is a number, and this test has few of them.
