@@ -9,7 +9,9 @@ pub use crate::shard::error::{RETRY, has_outcome, record_outcome};
 pub use crate::shard::forward::Forwarder;
 pub use crate::shard::http::client::{CallError, Client};
 pub use crate::shard::http::connection::socket::HangUp;
-pub use crate::shard::http::connection::{Callers, check_head, is_harmless_head};
+pub use crate::shard::http::connection::{
+    Allowance, Callers, STREAM_WINDOW, check_head, head_bytes, is_harmless_head,
+};
 pub use crate::shard::http::listener::serve_port;
 pub use crate::shard::http::relay::{Relay, from_status};
 pub use crate::shard::metrics::{Metrics, Operation};
@@ -23,6 +25,11 @@ use crate::{
 /// The wrapper for the bodies that a proxy passes on.
 pub mod body {
     pub use crate::shard::http::body::*;
+}
+
+/// The memory and the descriptors that a proxy spends on its clients.
+pub mod budget {
+    pub use crate::shard::http::budget::*;
 }
 
 /// The rules of a proxy for headers.
@@ -74,4 +81,9 @@ pub async fn shutdown_with(
 /// Returns an error for which [`Error::is_overloaded`] is true.
 pub fn overloaded(why: &str) -> Error {
     Error::overloaded(why)
+}
+
+/// Returns whether a status stands for such an error, also one of another node.
+pub fn is_overloaded(status: &tonic::Status) -> bool {
+    Error::from_marked(status).is_some_and(|error| error.is_overloaded())
 }

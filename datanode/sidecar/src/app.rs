@@ -12,7 +12,7 @@ use axum::http::uri::{Authority, PathAndQuery, Scheme};
 use axum::http::{Extensions, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use axum::response::Response;
 use datanode::internal::body::MAX_BUFFERED_BYTES;
-use datanode::internal::{CallError, Client, HangUp, is_harmless_head, lock};
+use datanode::internal::{Allowance, CallError, Client, HangUp, is_harmless_head, lock};
 use futures_util::StreamExt as _;
 use hyper_util::client::legacy::connect::{Connected, capture_connection};
 use ring::rand::{SystemRandom, generate};
@@ -53,6 +53,8 @@ pub(crate) struct App {
     unpooled: Client,
     /// Like `unpooled`, and always speaks HTTP/1.1.
     upgrades: Client,
+    /// Like `unpooled`, and may use the descriptors that clients cannot.
+    hooks: Client,
     distrusted_until: Mutex<Option<Instant>>,
 }
 
@@ -65,7 +67,7 @@ fn hang_up(connection: &Connected) {
 }
 
 impl App {
-    pub fn new(addr: SocketAddr, is_http2: bool) -> Result<App, String> {
+    pub fn new(addr: SocketAddr, is_http2: bool, allowance: Allowance) -> Result<App, String> {
         let token =
             generate::<[u8; 16]>(&SystemRandom::new()).map_err(|_| "the system has no random numbers")?;
         Ok(App {
@@ -74,9 +76,10 @@ impl App {
             is_http2,
             liveness: Arc::default(),
             authority: addr.to_string().parse().map_err(|error| format!("{addr}: {error}"))?,
-            pooled: Client::for_app(addr, is_http2, true),
-            unpooled: Client::for_app(addr, is_http2, false),
-            upgrades: Client::for_app(addr, false, false),
+            pooled: Client::for_app(addr, is_http2, allowance),
+            unpooled: Client::for_app(addr, is_http2, Allowance { idle: 0, ..allowance }),
+            upgrades: Client::for_app(addr, false, Allowance { idle: 0, ..allowance }),
+            hooks: Client::for_app(addr, is_http2, Allowance { idle: 0, ..Allowance::ANY }),
             distrusted_until: Mutex::default(),
         })
     }
@@ -160,7 +163,7 @@ impl App {
             (*request.method_mut(), *request.body_mut()) = (Method::POST, json.into());
             request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         }
-        self.send_with(&self.unpooled, None, request).await
+        self.send_with(&self.hooks, None, request).await
     }
 
     /// Like [`App::call`], and reads the response. Its body is `None` if it exceeds [`MAX_HOOK_BYTES`].

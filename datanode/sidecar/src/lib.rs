@@ -8,9 +8,11 @@
 //! 2. The two processes end together. If the end of a hook's call is unknown, its guard is never released: the sidecar
 //!    kills the application, reports the exit, and exits.
 
+mod admission;
 mod app;
 mod child;
 mod descriptors;
+mod head;
 mod hooks;
 mod key;
 mod keyspace;
@@ -24,6 +26,8 @@ mod proxy;
 mod refusal;
 mod region;
 mod regions;
+mod slots;
+mod status;
 mod upload;
 mod work;
 
@@ -157,10 +161,12 @@ pub enum Rule {
     ChildHoldsGuard,
     /// A move waits for the handler of a cancelled call.
     CancelledCallHoldsGuard,
+    /// The streams of stalled clients end before the application's silence counts.
+    StalledClientsEndFirst,
 }
 
 impl Rule {
-    const ALL: [Rule; 19] = [
+    const ALL: [Rule; 20] = [
         Rule::HandOverWaitsForWork,
         Rule::LateWorkKills,
         Rule::ExitIsCertified,
@@ -180,6 +186,7 @@ impl Rule {
         Rule::CloseIsBeforeReport,
         Rule::ChildHoldsGuard,
         Rule::CancelledCallHoldsGuard,
+        Rule::StalledClientsEndFirst,
     ];
 
     /// Returns the rule whose variant has this name.

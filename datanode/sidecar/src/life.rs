@@ -4,18 +4,15 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, ExitStatus};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use axum::http::StatusCode;
-use axum::http::header::CONTENT_TYPE;
-use axum::routing::get;
+use datanode::internal::budget::Room;
 use datanode::internal::{
     Callers, FINAL_CERTIFY_TIMEOUT, Forwarder, Relay, StopSignals, exit_certificate, index_ranges,
     serve_port, shutdown_with,
 };
 use datanode::shard::KeyspaceKind;
-use datanode::shard::http::{Listener, serve};
+use datanode::shard::http::Listener;
 use datanode::{HeartbeatTask, HeartbeatTaskOptions, Incarnation, TaskEnd, new_incarnation};
 use futures_util::FutureExt as _;
 use futures_util::future::OptionFuture;
@@ -24,6 +21,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use crate::admission::Admission;
 use crate::app::App;
 use crate::child::Child;
 use crate::descriptors::Descriptors;
@@ -31,7 +29,7 @@ use crate::hooks::Hook;
 use crate::owner::End;
 use crate::proxy::{Port, Proxy};
 use crate::regions::{Host, RunningCall, Server};
-use crate::{Config, Rule, keyspace};
+use crate::{Config, Rule, keyspace, status};
 
 /// Exit code after a failure that has no code of the application.
 const EXIT_FAILURE: u8 = 1;
@@ -139,12 +137,13 @@ impl Sidecar {
         let (_, app_addr) = listen_on_loopback(config.app_port.unwrap_or(0))
             .await
             .map_err(|why| format!("{why}. Stop the process that uses the port, or change --app-port"))?;
-        let app = App::new(app_addr, config.has_http2)?;
+        let descriptors = Descriptors::raise();
+        let app = App::new(app_addr, config.has_http2, descriptors.allowance())?;
         command.env("PORT", app_addr.port().to_string()).env("METASRV_SIDECAR", format!("http://{own_addr}"));
         command.env("METASRV_HOOK_TOKEN", &app.hook_token);
         let child =
             Child::new(command).map_err(|error| format!("cannot supervise the application: {error}"))?;
-        let (descriptors, host) = (Descriptors::raise(), Arc::new(Host::new(config, app, child)));
+        let host = Arc::new(Host::new(config, app, child));
         if !host.config.runs_while_owner {
             host.start_app(&[])?;
         }
@@ -173,19 +172,22 @@ impl Sidecar {
         if config.routes_requests() {
             tokio::spawn(Arc::clone(&forwarder).prefetch_routes());
         }
-        let proxy =
-            Arc::new(Proxy::new(Arc::clone(&host), Relay::new(Arc::clone(&forwarder)), descriptors.streams));
+        let Descriptors { connections, public_connections, status_connections, highest, .. } = descriptors;
+        let admission = Admission::new(descriptors, Arc::clone(&forwarder));
+        let room = Room::new(&admission.budget, connections, public_connections, highest);
+        let relay = Relay::new(Arc::clone(&forwarder), descriptors.allowance());
+        let proxy = Arc::new(Proxy::new(Arc::clone(&host), relay, admission));
         let open = |listener, port| {
             let callers = if port == Port::Public { Callers::Public } else { Callers::Sidecars };
             let proxy = Arc::clone(&proxy);
             let respond = move |request| Arc::clone(&proxy).respond(request, port);
-            tokio::spawn(serve_port(listener, callers, descriptors.highest, respond))
+            tokio::spawn(serve_port(listener, callers, Some(Arc::clone(&room)), respond))
         };
         open(Listener::plain(own), Port::App);
         let mut servers = vec![open(advertised, Port::Advertised)];
         servers.extend(public.map(|tcp| open(Listener::plain(tcp), Port::Public)));
-        if let Some(status) = status {
-            tokio::spawn(serve(Listener::plain(status), status_router(&host, proxy, &forwarder)));
+        if let Some(port) = status {
+            tokio::spawn(status::serve(port, status_connections, proxy, room));
         }
         Ok(Sidecar { host, heartbeats, incarnation, forwarder, servers, has_started: false.into() })
     }
@@ -238,7 +240,7 @@ impl Sidecar {
     /// Kills the application once it stops responding. Never returns.
     async fn kill_if_hung<T>(&self) -> T {
         let Host { config, child, .. } = &*self.host;
-        if !config.hang_timeout.is_zero() && config.has(Rule::HungAppIsKilled) {
+        if config.has(Rule::HungAppIsKilled) {
             self.host.hangs().await;
             if !child.is_paused() {
                 self.host.blame_oldest_call();
@@ -377,25 +379,4 @@ impl Sidecar {
 fn exit_code(status: ExitStatus) -> u8 {
     let code = status.code().or(status.signal().map(|signal| 128 + signal));
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(EXIT_FAILURE)
-}
-
-fn status_router(host: &Arc<Host>, proxy: Arc<Proxy>, forwarder: &Arc<Forwarder>) -> axum::Router {
-    let (for_metrics, host, forwarder) = (Arc::clone(host), Arc::clone(host), Arc::clone(forwarder));
-    let ready = move || {
-        let obstacle = match host.keeper().filter(|_| !forwarder.is_stopping.load(Ordering::Relaxed)) {
-            Some(keeper) => keeper.readiness_obstacle(),
-            None => Some("it is stopping".to_owned()),
-        };
-        std::future::ready(match obstacle {
-            Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("the sidecar is not ready: {why}\n")),
-            None => (StatusCode::OK, "ready\n".to_owned()),
-        })
-    };
-    let metrics = move || {
-        let requests = ("requests", "Running and waiting requests of a sidecar.", proxy.requests());
-        let streams = ("streams", "Open streams of a sidecar.", proxy.streams());
-        let text = for_metrics.metrics.render(for_metrics.region_ids().len(), &[requests, streams]);
-        std::future::ready(([(CONTENT_TYPE, prometheus::TEXT_FORMAT)], text))
-    };
-    axum::Router::new().route("/ready", get(ready)).route("/metrics", get(metrics))
 }

@@ -1,17 +1,20 @@
 //! Pings the application, and decides whether it hangs.
 
+use std::collections::HashMap;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::body::Bytes;
-use datanode::internal::CallError;
+use datanode::internal::budget::{Account, Limit, STALL};
+use datanode::internal::{CallError, lock};
 use futures_util::StreamExt as _;
 use futures_util::future::{Fuse, FusedFuture as _, FutureExt as _};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at};
 
 use crate::regions::Host;
+use crate::{Config, Rule};
 
 const PING_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -21,14 +24,42 @@ const START_POLL: Duration = Duration::from_millis(20);
 /// Time without a first response after which the log says what the sidecar waits for.
 const START_NOTICE: Duration = Duration::from_secs(5);
 
+/// Time without a response after which stalled clients are ended, if other calls wait for the application.
+const BLOCKED: Duration = Duration::from_secs(2);
+
+/// The rules by which an application hangs.
+#[derive(Clone, Copy)]
+struct Limits {
+    /// Zero means never.
+    hang_timeout: Duration,
+    call_timeout: Duration,
+    /// Whether work calls may wait for the application at any time.
+    has_work: bool,
+    ends_stalled_clients: bool,
+}
+
 /// The evidence that the application runs. A server with one thread answers no ping while it handles a request.
 #[derive(Default)]
 pub(crate) struct Liveness {
     /// Whether a response or a chunk has passed since the last check.
     has_progressed: AtomicBool,
+    /// The same without the chunks of uploads, which a client can trickle into a server that it blocks.
+    has_responded: AtomicBool,
     busy_calls: AtomicUsize,
     /// Whether the sidecar has given up on a call since the last answered ping. Its handler may still run.
     may_be_busy: AtomicBool,
+    /// The clients for which the application may wait, by the numbers of their [`Watch`].
+    clients: Mutex<HashMap<usize, Arc<Account>>>,
+    watches: AtomicUsize,
+}
+
+/// Marks a client whose body or stream passes to or from the application, until it is dropped.
+pub(crate) struct Watch(Arc<Liveness>, usize);
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        lock(&self.0.clients).remove(&self.1);
+    }
 }
 
 /// Excuses the application's silence until it is dropped.
@@ -53,6 +84,11 @@ impl Drop for Busy {
 
 impl Liveness {
     pub fn record_progress(&self) {
+        self.has_responded.store(true, Ordering::Relaxed);
+        self.record_upload();
+    }
+
+    pub fn record_upload(&self) {
         self.has_progressed.store(true, Ordering::Relaxed);
     }
 
@@ -61,11 +97,35 @@ impl Liveness {
         Busy { liveness: Arc::clone(self), is_answered: false }
     }
 
+    pub fn watch(self: &Arc<Self>, client: &Arc<Account>) -> Watch {
+        let number = self.watches.fetch_add(1, Ordering::Relaxed);
+        lock(&self.clients).insert(number, Arc::clone(client));
+        Watch(Arc::clone(self), number)
+    }
+
+    /// Returns the clients that have let their exchange with the application wait for at least this time.
+    fn waiting_clients(&self, time: Duration) -> Vec<Arc<Account>> {
+        lock(&self.clients)
+            .values()
+            .filter(|it| it.waits_for().is_some_and(|it| it >= time))
+            .cloned()
+            .collect()
+    }
+
+    /// Ends the clients that may be the cause of a silence, and returns whether there was any. Unless the application
+    /// `is_doomed`, they stay while they delay no other call.
+    fn end_stalled_clients(&self, is_doomed: bool, has_work: bool) -> bool {
+        let clients = self.waiting_clients(if is_doomed { Duration::ZERO } else { STALL });
+        let must_end = is_doomed || has_work || self.busy_calls.load(Ordering::Relaxed) > clients.len();
+        clients.iter().filter(|_| must_end).map(|client| client.end(Limit::Application)).count() > 0
+    }
+
     /// Resolves after a silence of `hang_timeout`. While the application is busy and not paused, the first `call_timeout`
     /// of a silence does not count. Counts intervals and not time, so that a pause of this process does not count either.
+    /// The silence begins again, once, after stalled clients were ended.
     async fn hangs(
         &self,
-        (hang_timeout, call_timeout): (Duration, Duration),
+        Limits { hang_timeout, call_timeout, has_work, ends_stalled_clients }: Limits,
         is_paused: impl Fn() -> bool,
         ping: impl AsyncFn() -> bool,
     ) {
@@ -73,7 +133,8 @@ impl Liveness {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut answer, mut silence, mut unexcused) =
             (pin!(Fuse::terminated()), Duration::ZERO, Duration::ZERO);
-        while unexcused < hang_timeout {
+        let (mut may_restart, mut unanswered) = (true, Duration::ZERO);
+        loop {
             tokio::select! {
                 biased;
                 is_answered = &mut answer => {
@@ -86,7 +147,7 @@ impl Liveness {
                 _ = ticks.tick() => {}
             }
             if self.has_progressed.swap(false, Ordering::Relaxed) {
-                (silence, unexcused) = (Duration::ZERO, Duration::ZERO);
+                (silence, unexcused, may_restart) = (Duration::ZERO, Duration::ZERO, true);
             } else {
                 silence += PING_INTERVAL;
                 let is_busy =
@@ -95,7 +156,22 @@ impl Liveness {
                     unexcused += PING_INTERVAL;
                 }
             }
-            if answer.is_terminated() {
+            let has_responded = self.has_responded.swap(false, Ordering::Relaxed);
+            unanswered = if has_responded { Duration::ZERO } else { unanswered + PING_INTERVAL };
+            let is_doomed = !hang_timeout.is_zero() && unexcused >= hang_timeout;
+            let may_be_blocked = ends_stalled_clients && (is_doomed || unanswered >= BLOCKED) && !is_paused();
+            if may_be_blocked
+                && self.end_stalled_clients(is_doomed, has_work)
+                && std::mem::take(&mut may_restart)
+            {
+                (silence, unexcused) = (Duration::ZERO, Duration::ZERO);
+            } else if is_doomed {
+                return;
+            }
+            // Without a time limit, a ping only shows whether a stalled client blocks the application.
+            if hang_timeout.is_zero() && self.waiting_clients(STALL).is_empty() {
+                self.record_progress();
+            } else if answer.is_terminated() {
                 answer.set(ping().fuse());
             }
         }
@@ -159,7 +235,9 @@ impl Host {
     pub async fn hangs(&self) {
         // The sender is a field of `self`.
         let _ = self.has_responded.subscribe().wait_for(|has_responded| *has_responded).await;
-        let limits = (self.config.hang_timeout, self.config.call_timeout);
+        let Config { hang_timeout, call_timeout, has_work, .. } = self.config;
+        let ends_stalled_clients = self.config.has(Rule::StalledClientsEndFirst);
+        let limits = Limits { hang_timeout, call_timeout, has_work, ends_stalled_clients };
         self.app.liveness.hangs(limits, || self.child.is_paused(), async || self.ping().await.is_ok()).await;
     }
 }
@@ -168,6 +246,13 @@ impl Host {
 mod tests {
     use super::*;
 
+    const LIMITS: Limits = Limits {
+        hang_timeout: Duration::from_secs(5),
+        call_timeout: Duration::from_secs(30),
+        has_work: false,
+        ends_stalled_clients: true,
+    };
+
     /// Returns the second at which an application counts as hung. It answers pings for `answers` seconds, and a request
     /// is in progress for `busy` seconds.
     async fn hung_at(answers: u64, busy: Option<u64>, is_paused: bool) -> u64 {
@@ -175,8 +260,7 @@ mod tests {
         if let Some((seconds, call)) = busy.map(|seconds| (seconds, liveness.begin_call())) {
             tokio::spawn(sleep(Duration::from_secs(seconds)).map(|()| drop(call)));
         }
-        let limits = (Duration::from_secs(5), Duration::from_secs(30));
-        liveness.hangs(limits, || is_paused, async || began.elapsed().as_secs() < answers).await;
+        liveness.hangs(LIMITS, || is_paused, async || began.elapsed().as_secs() < answers).await;
         began.elapsed().as_secs()
     }
 

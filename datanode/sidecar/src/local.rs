@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use axum::body::{Body, HttpBody as _};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Version};
 use axum::response::Response;
 use datanode::internal::body::{MAX_BUFFERED_BYTES, Pipe, Reading, Source};
+use datanode::internal::budget::SMALL_BYTES;
 use datanode::internal::stream::{self, Asked, Direction, Ending, Gate, Upgrade};
 use datanode::internal::{
     ADMIT_WAIT, CallError, Operation, admit, check_head, find_region, headers, is_stopped, lock,
@@ -22,9 +23,10 @@ use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::app::Sent;
+use crate::head::{has_unknown_coding, remove_reserved};
 use crate::hooks::hex;
 use crate::liveness::Busy;
-use crate::proxy::{Admitted, Proxy, has_unknown_coding, remove_reserved};
+use crate::proxy::{Admitted, Buffered, Proxy};
 use crate::region::{Call, Region};
 use crate::regions::Overrun;
 use crate::upload::Upload;
@@ -139,6 +141,8 @@ impl Proxy {
             ]);
         }
         let busy = host.app.liveness.begin_call();
+        let _upload =
+            request.upload.pipe().map(|_| host.app.liveness.watch(&request.claimant.exchange.account));
         let late = || Error::Unknown(format!("the application did not respond within {limit:?}"));
         let sent = {
             let (epoch, guard) =
@@ -158,7 +162,7 @@ impl Proxy {
                     () = interrupted(&request.upload, epoch) => Err(Error::Unknown(stream::ENDED.to_owned())),
                 }
             });
-            let is_limited = matches!(request.upload, Upload::Whole(_)) && !request.may_be_quiet;
+            let is_limited = request.upload.pipe().is_none() && !request.may_be_quiet;
             host.supervise(call, guard, Duration::ZERO, if is_limited { limit } else { Duration::MAX }).await
         };
         let sent = sent.map_err(|overrun| match overrun {
@@ -194,8 +198,13 @@ impl Proxy {
         }
         busy.answered();
         let mut response = response.map(|mut source| {
-            source.take_whole().map_or_else(|| source.share().read_once(Reading::default()), Body::from)
+            source.take_small().map_or_else(|| source.share().read_once(Reading::default()), Body::from)
         });
+        if request.parts.version == Version::HTTP_2
+            || response.body().size_hint().exact().is_none_or(|length| length > SMALL_BYTES as u64)
+        {
+            response.extensions_mut().insert(Buffered);
+        }
         if has_switched {
             let unasked = || Error::Unknown("the application switched protocols unasked".to_owned());
             let (client, app) = (upgrade.ok_or_else(unasked)?, hyper::upgrade::on(&mut response).await);
@@ -221,6 +230,7 @@ impl Proxy {
             length.map_or_else(|| stream::is_events(response.headers()), |it| it > MAX_BUFFERED_BYTES as u64);
         let (parts, body) = response.into_parts();
         let mut source = Source::new(body, version);
+        source.charge_to(request.claimant.exchange.charge());
         match region.filter(|_| parts.status.is_success() && stream::is_grpc(&parts.headers)) {
             Some(region) => source.on_trailers(self.judge_call(region, kind_of(request))),
             None => source.on_trailers(remove_reserved),
@@ -293,8 +303,10 @@ impl Proxy {
         let epoch = owned.map(|owned| (Arc::clone(&owned.call.region), owned.lease.clone()));
         let host = Arc::clone(&self.host);
         Arc::new(move |direction| {
-            if direction == Direction::ToClient || is_upload {
-                host.app.liveness.record_progress();
+            match direction {
+                Direction::ToClient => host.app.liveness.record_progress(),
+                Direction::ToServer if is_upload => host.app.liveness.record_upload(),
+                Direction::ToServer => {}
             }
             // A kill would look like the end of a body that has no length and no chunks.
             host.child.kill_reason().is_none()
@@ -311,13 +323,14 @@ impl Proxy {
         is_endless: bool,
     ) -> Ending {
         let gate = Some(self.gate(owned.as_ref().map(|(_, it)| it), false));
+        let watch = self.host.app.liveness.watch(&request.claimant.exchange.account);
         let cut_upload = request.upload.pipe().map(Pipe::cutter);
         let Some((key, Owned { call, guard, lease })) =
             owned.filter(|_| self.host.config.has(Rule::StreamsEndWithEpoch))
         else {
             let mut is_ending = self.host.is_ending.subscribe();
             let ended = async move {
-                let _busy = busy;
+                let _held = (busy, watch);
                 let _ = is_ending.wait_for(|is_ending| *is_ending).await;
                 cut_upload.into_iter().for_each(|cut| cut());
             };
@@ -326,7 +339,7 @@ impl Proxy {
         let (region, open) = (Arc::clone(&call.region), call.region.begin_stream(key));
         let grace = (!is_endless).then_some((call, guard));
         let ended = async move {
-            let _held = (busy, open);
+            let _held = (busy, watch, open);
             if let Some(_call) = grace {
                 sleep(BODY_GRACE).await;
             }

@@ -1,40 +1,38 @@
 //! [`Proxy`]: admits each client's request, finds its key, and sends it to the key's owner or to the local application.
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _};
-use axum::extract::{ConnectInfo, Request};
-use axum::http::header::{ACCEPT, CONNECTION, FORWARDED, HOST, TRANSFER_ENCODING, UPGRADE};
+use axum::extract::Request;
+use axum::http::header::{ACCEPT, CONNECTION, FORWARDED};
 use axum::http::request::Parts;
-use axum::http::uri::PathAndQuery;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, Version};
+use axum::http::{HeaderName, HeaderValue, StatusCode, Version};
 use axum::response::Response;
 use datanode::Route;
 use datanode::internal::body::{MAX_BUFFERED_BYTES, Pipe, Reading, Source};
-use datanode::internal::stream::{self, Gate, Kept};
-use datanode::internal::{RETRY, Relay, check_head, has_outcome, headers, lock, overloaded};
+use datanode::internal::budget::{Exchange, Flow, Required, SMALL_BYTES};
+use datanode::internal::stream::{self, Direction, Gate, Kept};
+use datanode::internal::{RETRY, Relay, has_outcome, headers, lock};
 use datanode::shard::Error;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Notify;
 use tokio::time::sleep;
 use tonic::Status;
 
-use crate::Rule;
-use crate::key::{self, is_reserved, rewrites_path};
+use crate::admission::{Admission, Claim, Claimant, EXCHANGE_BYTES, backlog};
+use crate::head::{append_client, check_request, normalize, remove_forged};
 use crate::path::{Target, classify};
 use crate::refusal::Refusal;
 use crate::region::MAX_DEPTH;
 use crate::regions::Host;
+use crate::slots::Slot;
 use crate::upload::Upload;
-
-/// Maximum number of running and waiting requests.
-const MAX_REQUESTS: usize = 1_024;
+use crate::{Rule, key};
 
 /// Time limit for forwarding an upload that is never silent, or a quiet gRPC call.
 const MAX_CALL_TIME: Duration = Duration::from_secs(365 * 86_400);
@@ -44,10 +42,16 @@ const QUIET_TIME: Duration = Duration::from_secs(1);
 const QUIET_BYTES: usize = 16 << 10;
 
 const DEPTH: HeaderName = HeaderName::from_static("metasrv-depth");
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
 /// The keyspace of the sidecar that has forwarded a request. Its target's address may belong to another one by now.
 const KEYSPACE: HeaderName = HeaderName::from_static("metasrv-keyspace");
+
+/// Marks a forwarded request whose client is a [newcomer](Claimant::is_newcomer).
+const NEWCOMER: HeaderName = HeaderName::from_static("metasrv-newcomer");
+
+/// A response extension that marks a body which is in memory as a whole.
+#[derive(Clone)]
+pub(crate) struct Buffered;
 
 /// The port on which a request has arrived.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -71,17 +75,31 @@ pub(crate) struct Admitted {
     pub may_be_quiet: bool,
     /// Set when nobody waits for the local application's response any more.
     has_left: AtomicBool,
-    slot: Mutex<Arc<OwnedSemaphorePermit>>,
+    pub claimant: Claimant,
+    slot: Mutex<Arc<Slot>>,
+    /// Whether `_charges` include the backlog of the upload, which is known to be large.
+    is_backlog_charged: bool,
+    _charges: [Option<Required>; 2],
     _in_progress: Arc<()>,
 }
 
 impl Admitted {
     /// Returns the request for one attempt. `gate` checks the chunks of a streamed body.
     pub fn request(&self, gate: impl FnOnce() -> Option<Gate>) -> Result<Request, Error> {
-        let body = self.upload.body(gate).ok_or_else(too_large)?;
+        let reading = || {
+            let backlog =
+                if self.is_backlog_charged { 0 } else { backlog(self.parts.version == Version::HTTP_2) };
+            let flow = Some(Flow::new(&self.claimant.exchange, Direction::ToServer, backlog));
+            Reading { gate: gate().map(|gate| (gate, Direction::ToServer)), flow, ..Reading::default() }
+        };
+        let body = self.upload.body(reading).ok_or_else(too_large)?;
         let mut request = Request::from_parts(self.parts.clone(), body);
         request.headers_mut().extend((self.depth > 0).then(|| (DEPTH, self.depth.into())));
         Ok(request)
+    }
+
+    fn claim(&self) -> Claim<'_> {
+        Claim { claimant: &self.claimant, key: self.key.as_deref(), path: self.parts.uri.path() }
     }
 
     pub fn has_left(&self) -> bool {
@@ -117,112 +135,45 @@ fn too_large() -> Error {
 pub(crate) struct Proxy {
     pub host: Arc<Host>,
     pub relay: Relay,
-    slots: Arc<Semaphore>,
-    stream_slots: Arc<Semaphore>,
-    max_streams: usize,
+    pub admission: Admission,
     /// The value of [`KEYSPACE`].
     keyspace: Option<HeaderValue>,
 }
 
-/// Removes the headers that only a sidecar may set.
-pub(crate) fn remove_reserved(headers: &mut HeaderMap) {
-    remove_if(headers, is_reserved);
-}
-
-/// Removes the fields with which a client could pose as a sidecar, or change the path that the application sees.
-fn remove_forged(fields: &mut HeaderMap) {
-    remove_if(fields, |name| is_reserved(name) || rewrites_path(name));
-}
-
-fn remove_if(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> bool) {
-    for name in headers.keys().filter(|name| is_removed(name)).cloned().collect::<Vec<_>>() {
-        headers.remove(name);
-    }
-}
-
-/// Returns whether a message has a transfer coding that hyper does not decode. The next hop would lose the header.
-pub(crate) fn has_unknown_coding(headers: &HeaderMap) -> bool {
-    headers::members(headers, TRANSFER_ENCODING)
-        .any(|coding| !coding.eq_ignore_ascii_case("chunked") && !coding.eq_ignore_ascii_case("identity"))
-}
-
-/// Checks a request that comes from a client, and not from another sidecar.
-fn check_request(parts: &Parts) -> Result<(), Refusal> {
-    check_head(parts.uri.path_and_query().map_or("", PathAndQuery::as_str), &parts.headers).map_err(
-        |why| Refusal::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, format!("the request {why}")),
-    )?;
-    match has_unknown_coding(&parts.headers) {
-        true => {
-            Err(Refusal::new(StatusCode::NOT_IMPLEMENTED, "the only supported transfer coding is chunked"))
-        }
-        false => Ok(()),
-    }
-}
-
-/// Brings a request into the form in which the key's owner will see it, so that both find the same key. Returns whether it
-/// asks for an upgrade.
-fn normalize(parts: &mut Parts, is_forwarded: bool) -> bool {
-    // After an upgrade to another version of HTTP, further requests would reach any key and any hook.
-    let carries_http =
-        |protocol: &str| ["h2", "http", "tls"].iter().any(|it| protocol.to_ascii_lowercase().starts_with(it));
-    let is_upgrade = headers::wants_upgrade(&parts.headers)
-        && !headers::members(&parts.headers, UPGRADE).any(carries_http);
-    if parts.headers.contains_key(CONNECTION) {
-        headers::remove_hop_by_hop(&mut parts.headers, is_upgrade);
-    }
-    if let Some(authority) = parts.uri.authority() {
-        // Between sidecars, HTTP/2 names the receiver as the authority.
-        if !is_forwarded && let Ok(host) = HeaderValue::from_str(authority.as_str()) {
-            parts.headers.insert(HOST, host);
-        }
-        parts.uri = parts.uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
-    }
-    is_upgrade
-}
-
-/// Appends the client's address to `X-Forwarded-For`, in one line.
-fn append_client(parts: &mut Parts) {
-    let Some(ConnectInfo(client)) = parts.extensions.get::<ConnectInfo<SocketAddr>>() else { return };
-    let client = client.ip().to_canonical().to_string();
-    let earlier = headers::members(&parts.headers, FORWARDED_FOR).filter(|hop| !hop.is_empty());
-    let hops = HeaderValue::try_from(earlier.chain([client.as_str()]).collect::<Vec<_>>().join(", "));
-    if let Ok(hops) = hops {
-        parts.headers.insert(FORWARDED_FOR, hops);
-    }
-}
-
 impl Proxy {
-    pub fn new(host: Arc<Host>, mut relay: Relay, max_streams: usize) -> Proxy {
+    pub fn new(host: Arc<Host>, mut relay: Relay, admission: Admission) -> Proxy {
         relay.ends_above = MAX_BUFFERED_BYTES as u64;
         if host.app.is_http2 {
             relay.use_http2();
         }
         let keyspace = HeaderValue::from_str(&host.config.keyspace).ok();
-        let [slots, stream_slots] = [MAX_REQUESTS, max_streams].map(|slots| Arc::new(Semaphore::new(slots)));
-        Proxy { host, relay, slots, stream_slots, max_streams, keyspace }
+        Proxy { host, relay, admission, keyspace }
     }
 
-    /// Returns the number of running and waiting requests.
-    pub fn requests(&self) -> usize {
-        MAX_REQUESTS - self.slots.available_permits()
-    }
-
-    /// Returns the number of open streams.
-    pub fn streams(&self) -> usize {
-        self.max_streams - self.stream_slots.available_permits()
-    }
-
-    pub async fn respond(self: Arc<Self>, request: Request, port: Port) -> Response {
-        let headers = request.headers();
+    pub async fn respond(self: Arc<Self>, mut request: Request, port: Port) -> Response {
+        let Some(exchange) = request.extensions_mut().remove::<Arc<Exchange>>() else {
+            return Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "the port has no budget").into_http();
+        };
+        let (headers, is_http2) = (request.headers(), request.version() == Version::HTTP_2);
         let is_forwarded =
             port != Port::Public && headers.contains_key(KEYSPACE) && headers::is_forwarded(headers);
         let is_grpc = self.host.app.is_http2 && !is_forwarded && stream::is_grpc(headers);
-        let response = self.serve(request, port, is_forwarded).await;
-        self.relay.close_if_stopping(response.unwrap_or_else(if is_grpc {
-            Refusal::into_grpc
-        } else {
-            Refusal::into_http
-        }))
+        let is_newcomer = match is_forwarded {
+            true => headers.contains_key(NEWCOMER),
+            false => exchange.is_newcomer && port != Port::App,
+        };
+        if is_forwarded {
+            exchange.record_peer();
+        }
+        let claimant = Claimant { exchange, is_newcomer, is_public: port == Port::Public, is_forwarded };
+        let response = self.serve(request, port, claimant).await.unwrap_or_else(|refusal| {
+            // The connections of a crowd would stay, and each takes memory and a descriptor.
+            let closes = refusal.is_overloaded() && is_newcomer && !is_forwarded && !is_http2;
+            let mut response = if is_grpc { refusal.into_grpc() } else { refusal.into_http() };
+            response.headers_mut().extend(closes.then(|| (CONNECTION, HeaderValue::from_static("close"))));
+            response
+        });
+        self.relay.close_if_stopping(response)
     }
 
     fn find_key(&self, parts: &Parts) -> Result<Option<String>, Refusal> {
@@ -238,23 +189,19 @@ impl Proxy {
         }
     }
 
-    fn stream_slot(&self) -> Result<Arc<OwnedSemaphorePermit>, Error> {
-        let slot = Arc::clone(&self.stream_slots).try_acquire_owned();
-        slot.map(Arc::new).map_err(|_| overloaded(&format!("{} streams are open", self.max_streams)))
-    }
-
-    async fn serve(
-        self: &Arc<Self>,
-        request: Request,
+    /// Checks and normalizes a request's head. Returns its key, its depth, and whether it asks for an upgrade.
+    fn inspect(
+        &self,
+        parts: &mut Parts,
         port: Port,
         is_forwarded: bool,
-    ) -> Result<Response, Refusal> {
-        let (config, (mut parts, body)) = (&self.host.config, request.into_parts());
+    ) -> Result<(Option<String>, usize, bool), Refusal> {
+        let config = &self.host.config;
         if !is_forwarded {
-            check_request(&parts)?;
+            check_request(parts)?;
         }
-        let is_upgrade = normalize(&mut parts, is_forwarded);
-        let key = self.find_key(&parts)?;
+        let is_upgrade = normalize(parts, is_forwarded);
+        let key = self.find_key(parts)?;
         if is_forwarded && (key.is_none() || parts.headers.get(KEYSPACE) != self.keyspace.as_ref()) {
             let addr = &config.addr;
             let why = format!(
@@ -276,22 +223,56 @@ impl Proxy {
                 format!("requests are nested more than {MAX_DEPTH} deep"),
             ));
         }
-        let slot = Arc::clone(&self.slots).try_acquire_owned();
-        let slot = slot.map_err(|_| overloaded(&format!("{MAX_REQUESTS} requests are in progress")))?;
-        let wants_events =
-            || headers::members(&parts.headers, ACCEPT).any(|it| it.starts_with("text/event-stream"));
-        let stream_slot = (is_upgrade || wants_events()).then(|| self.stream_slot()).transpose()?;
-        if let Some(slot) = stream_slot.clone().filter(|_| is_upgrade) {
-            parts.extensions.insert(Kept(slot));
-        }
+        Ok((key, depth, is_upgrade))
+    }
+
+    async fn serve(
+        self: &Arc<Self>,
+        request: Request,
+        port: Port,
+        claimant: Claimant,
+    ) -> Result<Response, Refusal> {
+        let (admission, is_forwarded, (mut parts, body)) =
+            (&self.admission, claimant.is_forwarded, request.into_parts());
+        let (key, depth, is_upgrade) = self.inspect(&mut parts, port, is_forwarded)?;
         let is_grpc = self.host.app.is_http2 && stream::is_grpc(&parts.headers);
         self.rewrite_headers(&mut parts, port, is_forwarded, is_grpc);
         let _in_progress = self.relay.forwarder.track_request();
-        let upload = self.read_upload(body, is_forwarded).await?;
-        let (may_be_quiet, has_left, slot) =
-            (is_grpc && !config.limits_grpc, false.into(), Arc::new(slot).into());
-        let request =
-            Arc::new(Admitted { key, parts, upload, depth, may_be_quiet, has_left, slot, _in_progress });
+        // A client that sends slowly holds memory, but no slot yet.
+        let (length, head) = (body.size_hint().exact(), admission.charge_head(&claimant, &parts)?);
+        let has_body = !body.is_end_stream() || parts.version == Version::HTTP_2;
+        let arrival = has_body.then(|| admission.require(&claimant, EXCHANGE_BYTES)).transpose()?;
+        let upload = self.read_upload(body, &claimant).await?;
+        let is_backlog_charged = !upload.has_ended()
+            && length.or(upload.kept_bytes().map(|it| it as u64)).is_some_and(|it| it > SMALL_BYTES as u64);
+        drop(arrival);
+        let backlog = is_backlog_charged
+            .then(|| admission.require(&claimant, backlog(parts.version == Version::HTTP_2)));
+        let _charges = [head, backlog.transpose()?];
+        let claim = Claim { claimant: &claimant, key: key.as_deref(), path: parts.uri.path() };
+        let wants_events =
+            || headers::members(&parts.headers, ACCEPT).any(|it| it.starts_with("text/event-stream"));
+        let stream_slot =
+            if is_upgrade || wants_events() { Some(admission.stream_slot(claim).await?) } else { None };
+        let slot = admission.request_slot(claim).await?.into();
+        if let Some(slot) = stream_slot.clone().filter(|_| is_upgrade) {
+            parts.extensions.insert(Kept(Arc::new((slot, Arc::clone(&claimant.exchange)))));
+        }
+        claimant.exchange.record_sent(is_grpc);
+        let (may_be_quiet, has_left) = (is_grpc && !self.host.config.limits_grpc, false.into());
+        let request = Arc::new(Admitted {
+            key,
+            parts,
+            upload,
+            depth,
+            may_be_quiet,
+            has_left,
+            claimant,
+            slot,
+            is_backlog_charged,
+            _charges,
+            _in_progress,
+        });
         let response = async {
             match &request.key {
                 Some(key) if !is_forwarded => self.forward(key, &request).await,
@@ -304,16 +285,42 @@ impl Proxy {
             never = self.count_as_stream(&request), if may_be_quiet => match never {},
         };
         request.upload.pipe().into_iter().for_each(Pipe::commit);
-        if stream::declared_length(&response).is_some_and(|length| length <= MAX_BUFFERED_BYTES as u64) {
+        Ok(self.pass_on(response, &request, stream_slot).await?)
+    }
+
+    /// Makes a response's body hold a slot and memory, until its client has read it.
+    async fn pass_on(
+        &self,
+        response: Response,
+        request: &Admitted,
+        slot: Option<Arc<Slot>>,
+    ) -> Result<Response, Error> {
+        let (admission, length) = (&self.admission, stream::declared_length(&response));
+        let is_small = length.is_some_and(|length| length <= SMALL_BYTES as u64);
+        // An HTTP/1 connection has one response at a time, and hyper takes a small one at once.
+        if length == Some(0) || (is_small && request.parts.version != Version::HTTP_2) {
             return Ok(response);
         }
-        let slot = match stream_slot.map_or_else(|| self.stream_slot(), Ok) {
-            Ok(slot) => slot,
-            Err(error) if request.parts.method.is_safe() => return Err(error.into()),
-            // The request has had its effect, so it goes on in its own slot.
-            Err(_) => Arc::clone(&lock(&request.slot)),
+        let (claim, mut backlog) = (request.claim(), backlog(self.host.app.is_http2));
+        let (slot, charge) = if response.extensions().get::<Buffered>().is_some() {
+            backlog = 0;
+            (None, None)
+        } else {
+            // Any other request has had its effect, and so goes on in its own slot and beyond the budget.
+            let can_refuse = request.parts.method.is_safe() && !is_small;
+            let is_stream = length.is_none_or(|length| length > MAX_BUFFERED_BYTES as u64);
+            let slot = match slot {
+                None if can_refuse && is_stream => Some(admission.stream_slot(claim).await?),
+                slot => slot.or_else(|| admission.spare_stream_slot(claim)),
+            };
+            let charge = can_refuse.then(|| admission.require(claim.claimant, backlog)).transpose()?;
+            // A stream of unknown length may be quiet, and is charged only while it waits.
+            let charge = charge.filter(|_| length.is_some());
+            backlog = if charge.is_some() || is_small { 0 } else { backlog };
+            (slot.or_else(|| Some(Arc::clone(&lock(&request.slot)))), charge)
         };
-        let reading = Reading { kept: Some(Box::new(slot)), ..Reading::default() };
+        let flow = Some(Flow::new(&request.claimant.exchange, Direction::ToClient, backlog));
+        let reading = Reading { flow, kept: Some(Box::new((slot, charge))), ..Reading::default() };
         Ok(response.map(|body| Source::new(body, Version::HTTP_11).share().read_once(reading)))
     }
 
@@ -334,12 +341,13 @@ impl Proxy {
         }
     }
 
-    async fn read_upload(&self, body: Body, is_forwarded: bool) -> Result<Upload, Refusal> {
-        let config = &self.host.config;
+    async fn read_upload(&self, body: Body, claimant: &Claimant) -> Result<Upload, Refusal> {
+        let (config, is_forwarded) = (&self.host.config, claimant.is_forwarded);
         // A gRPC client may wait for a response before it ends its request. A sidecar declares the length of a small body.
         let reads_ahead = !self.host.app.is_http2 && (!is_forwarded || body.size_hint().exact().is_some());
         // The port has already applied the rules of HTTP/2.
         let mut source = Source::new(body, Version::HTTP_11);
+        source.charge_to(claimant.exchange.charge());
         if config.has(Rule::HeadersAreRemoved) {
             source.on_trailers(remove_forged);
         }
@@ -350,7 +358,7 @@ impl Proxy {
     async fn count_as_stream(&self, request: &Admitted) -> Infallible {
         sleep(QUIET_TIME).await;
         if request.upload.kept_bytes().is_none_or(|bytes| bytes <= QUIET_BYTES)
-            && let Ok(slot) = self.stream_slot()
+            && let Some(slot) = self.admission.spare_stream_slot(request.claim())
         {
             *lock(&request.slot) = slot;
         }
@@ -369,6 +377,9 @@ impl Proxy {
                 false => {
                     let mut outgoing = request.request(|| None)?;
                     outgoing.headers_mut().extend(self.keyspace.clone().map(|name| (KEYSPACE, name)));
+                    if request.claimant.is_newcomer {
+                        outgoing.headers_mut().insert(NEWCOMER, HeaderValue::from_static("1"));
+                    }
                     self.relay.send(key.as_bytes(), &route, outgoing).await
                 }
             };
@@ -384,7 +395,7 @@ impl Proxy {
         // A request whose response is lost may have crashed the application, and would crash the next one too.
         let is_repeatable = !self.host.config.has(Rule::LostResponseIsFinal);
         let silence = self.host.config.call_timeout;
-        let is_whole = matches!(request.upload, Upload::Whole(_));
+        let is_whole = request.upload.pipe().is_none();
         let limit = if is_whole && !request.may_be_quiet { silence } else { MAX_CALL_TIME };
         let stalled = async {
             if !request.may_be_quiet {
@@ -412,42 +423,5 @@ impl Proxy {
         let response = call.future.insert(Box::pin(async move { proxy.run_locally(&admitted).await })).await;
         call.future = None;
         Ok(response?)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn parts(uri: &str, name: &HeaderName, lines: &[&str]) -> Parts {
-        let request =
-            lines.iter().fold(Request::builder().uri(uri), |request, line| request.header(name, *line));
-        request.body(()).unwrap().into_parts().0
-    }
-
-    fn lines(parts: &Parts, name: &HeaderName) -> Vec<HeaderValue> {
-        parts.headers.get_all(name).iter().cloned().collect()
-    }
-
-    #[test]
-    fn the_authority_of_a_client_replaces_its_host_header() {
-        for hosts in [&[][..], &["a.example"], &["b.example"]] {
-            let mut parts = parts("http://a.example/x", &HOST, hosts);
-            normalize(&mut parts, false);
-            assert_eq!(lines(&parts, &HOST), ["a.example"], "{hosts:?}");
-        }
-        let mut forwarded = parts("http://127.0.0.1:4001/x", &HOST, &["a.example"]);
-        normalize(&mut forwarded, true);
-        assert_eq!(lines(&forwarded, &HOST), ["a.example"]);
-    }
-
-    #[test]
-    fn each_hop_is_listed_once_in_one_line() {
-        for earlier in [&[][..], &["192.0.2.1"], &["192.0.2.1, 192.0.2.2", "192.0.2.3"]] {
-            let mut parts = parts("/", &FORWARDED_FOR, earlier);
-            parts.extensions.insert(ConnectInfo(SocketAddr::from(([192, 0, 2, 9], 1))));
-            append_client(&mut parts);
-            assert_eq!(lines(&parts, &FORWARDED_FOR), [[earlier, &["192.0.2.9"]].concat().join(", ")]);
-        }
     }
 }

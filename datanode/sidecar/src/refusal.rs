@@ -5,7 +5,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use datanode::internal::stream::grpc_status;
-use datanode::internal::{RETRY, from_status, has_outcome};
+use datanode::internal::{RETRY, from_status, has_outcome, is_overloaded};
 use datanode::shard::Error;
 use tonic::{Code, Status};
 
@@ -19,6 +19,10 @@ pub(crate) enum Refusal {
 impl Refusal {
     pub fn new(status: StatusCode, why: impl Into<String>) -> Refusal {
         Refusal::Invalid(status, why.into())
+    }
+
+    pub fn is_overloaded(&self) -> bool {
+        matches!(self, Refusal::Failed(status) if is_overloaded(status))
     }
 
     pub fn into_http(self) -> Response {

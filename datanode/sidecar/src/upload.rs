@@ -5,13 +5,14 @@ use std::time::Duration;
 use axum::body::{Body, Bytes};
 use axum::http::StatusCode;
 use datanode::internal::body::{Pipe, Reading, Source};
-use datanode::internal::stream::{Direction, Gate};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::refusal::Refusal;
 
 pub(crate) enum Upload {
-    Whole(Bytes),
+    Small(Bytes),
+    /// A larger body that is in memory as a whole.
+    Whole(Pipe),
     /// The client may still be sending, or the body has trailers.
     Streamed(Pipe),
 }
@@ -30,29 +31,32 @@ impl Upload {
                 format!("the request body is broken: {error}"),
             ));
         }
-        Ok(source.take_whole().map_or_else(|| Upload::Streamed(source.share()), Upload::Whole))
+        Ok(match source.take_small() {
+            Some(bytes) => Upload::Small(bytes),
+            None if source.is_whole() => Upload::Whole(source.share()),
+            None => Upload::Streamed(source.share()),
+        })
     }
 
+    /// Returns the body, if it is streamed.
     pub fn pipe(&self) -> Option<&Pipe> {
         if let Upload::Streamed(pipe) = self { Some(pipe) } else { None }
     }
 
     /// Returns the body for one attempt, and ends that of the previous attempt. Returns `None` if too much was read.
-    pub fn body(&self, gate: impl FnOnce() -> Option<Gate>) -> Option<Body> {
+    pub fn body(&self, reading: impl FnOnce() -> Reading) -> Option<Body> {
         match self {
-            Upload::Whole(bytes) => Some(Body::from(bytes.clone())),
-            Upload::Streamed(pipe) => pipe.read_again(Reading {
-                gate: gate().map(|gate| (gate, Direction::ToServer)),
-                ..Reading::default()
-            }),
+            Upload::Small(bytes) => Some(Body::from(bytes.clone())),
+            Upload::Whole(pipe) => pipe.read_again(Reading::default()),
+            Upload::Streamed(pipe) => pipe.read_again(reading()),
         }
     }
 
     /// Returns the number of bytes that are kept for another attempt, or `None` if there can be none.
     pub fn kept_bytes(&self) -> Option<usize> {
         match self {
-            Upload::Whole(bytes) => Some(bytes.len()),
-            Upload::Streamed(pipe) => pipe.kept_bytes(),
+            Upload::Small(bytes) => Some(bytes.len()),
+            Upload::Whole(pipe) | Upload::Streamed(pipe) => pipe.kept_bytes(),
         }
     }
 
@@ -101,7 +105,7 @@ mod tests {
         };
         let body = Body::from_stream(stream::iter(0..10).then(slowly).chain(stream::pending()));
         let (upload, began) = (streamed(body).await, Instant::now());
-        tokio::spawn(to_bytes(upload.body(|| None).unwrap(), usize::MAX));
+        tokio::spawn(to_bytes(upload.body(Reading::default).unwrap(), usize::MAX));
         upload.silence(LIMIT).await;
         assert_eq!(began.elapsed(), LIMIT * 6);
         assert!(upload.is_abandoned(LIMIT));
@@ -110,7 +114,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_upload_that_the_application_does_not_read_is_not_abandoned() {
         let upload = streamed(Body::from_stream(stream::iter([Ok("x"), Err("reset")]))).await;
-        let mut body = upload.body(|| None).unwrap().into_data_stream();
+        let mut body = upload.body(Reading::default).unwrap().into_data_stream();
         body.next().await.unwrap().unwrap();
         upload.silence(LIMIT).await;
         assert!(!upload.is_abandoned(LIMIT));

@@ -81,7 +81,7 @@ impl Error {
     }
 
     /// Returns the error that a status with an [`OUTCOME`] mark stands for.
-    pub(super) fn from_marked(status: &Status) -> Option<Error> {
+    pub(crate) fn from_marked(status: &Status) -> Option<Error> {
         let message = || status.message().to_owned();
         let retry = has_outcome(status, RETRY).then(|| Error::Retry(message()));
         retry.or_else(|| has_outcome(status, UNKNOWN).then(|| Error::Unknown(message())))

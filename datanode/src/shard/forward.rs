@@ -191,6 +191,12 @@ impl Forwarder {
         })
     }
 
+    /// Returns the id of a key's region, if its route is known.
+    #[cfg(feature = "internal")]
+    pub fn region_of(&self, key: &[u8]) -> Option<u64> {
+        Some(self.router.get()?.locate(key)?.region_id)
+    }
+
     /// Resolves when the key has been routed to a node other than `node_id` at two checks in a row.
     pub async fn owner_changed(&self, key: &[u8], node_id: u64) {
         let is_elsewhere = || {

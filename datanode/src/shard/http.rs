@@ -14,6 +14,8 @@
 //! ```
 
 pub(crate) mod body;
+pub(crate) mod budget;
+mod buffer;
 pub(crate) mod client;
 pub(crate) mod connection;
 pub(crate) mod headers;
@@ -37,6 +39,7 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use self::body::Source;
+use self::connection::Allowance;
 pub use self::listener::{Listener, serve};
 use self::relay::{Relay, check_outcome, from_status, marked_response};
 use self::stream::{Asked, Ending, Upgrade};
@@ -118,8 +121,11 @@ pub fn forward<S: Shard, AppState: Clone + Send + Sync + 'static>(
     node: &Node<S>,
     key_parameter: &'static str,
 ) -> axum::Router<AppState> {
-    let proxy =
-        Arc::new(Proxy { node: node.clone(), relay: Relay::new(Arc::clone(&node.forwarder)), key_parameter });
+    let proxy = Arc::new(Proxy {
+        node: node.clone(),
+        relay: Relay::new(Arc::clone(&node.forwarder), Allowance::ANY),
+        key_parameter,
+    });
     routes.route_layer(from_fn(move |request: Request, next: Next| {
         let proxy = Arc::clone(&proxy);
         async move { proxy.relay.close_if_stopping(proxy.serve(request, next).await) }

@@ -7,6 +7,7 @@
 #![cfg_attr(not(feature = "internal"), allow(dead_code))]
 
 use std::any::Any;
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -18,11 +19,11 @@ use axum::http::{HeaderMap, Version};
 use hyper::body::{Frame, SizeHint};
 use tokio::time::Instant;
 
+use super::budget::{Charge, Exchange, Flow, SMALL_BYTES, Sender};
+use super::buffer::Buffer;
+pub use super::buffer::MAX_BUFFERED_BYTES;
 use super::stream::{Direction, ENDED, Gate};
 use crate::mutex::lock;
-
-/// Maximum number of bytes of one body that a node keeps in memory.
-pub const MAX_BUFFERED_BYTES: usize = 2 << 20;
 
 /// Reads or changes the trailers of a body, when they arrive.
 type OnTrailers = Box<dyn FnOnce(&mut HeaderMap) + Send>;
@@ -41,12 +42,14 @@ enum Rest {
 /// A received body.
 pub struct Source {
     /// The bytes that were read so far. `None` once they are no longer kept.
-    kept: Option<Vec<u8>>,
+    kept: Option<Buffer>,
     rest: Rest,
     /// The declared length.
     length: Option<u64>,
     is_http2: bool,
     on_trailers: Option<OnTrailers>,
+    /// Set while a client's request is open.
+    sender: Option<Sender>,
 }
 
 impl Source {
@@ -57,12 +60,25 @@ impl Source {
             false => (body.size_hint().exact(), Rest::Open(body)),
         };
         Source {
-            kept: Some(Vec::new()),
+            kept: Some(Buffer::default()),
             rest,
             length,
             is_http2: version == Version::HTTP_2,
             on_trailers: None,
+            sender: None,
         }
+    }
+
+    /// Counts the bytes in memory against a budget. If that is low, no more than [`SMALL_BYTES`] are kept.
+    pub fn charge_to(&mut self, charge: Charge) {
+        if let Some(kept) = &mut self.kept {
+            kept.charge = Some(charge);
+        }
+    }
+
+    /// Records in the exchange's account while its client sends too little.
+    pub(super) fn watch_sender(&mut self, exchange: Arc<Exchange>) {
+        self.sender = Some(Sender::new(exchange));
     }
 
     /// Calls `inspect` with the trailers, before a reader gets them.
@@ -84,26 +100,45 @@ impl Source {
     pub fn can_read_ahead(&self) -> bool {
         matches!(self.rest, Rest::Open(_))
             && self.length.is_none_or(|length| length <= MAX_BUFFERED_BYTES as u64)
-            && self.kept.as_ref().is_some_and(|kept| kept.len() <= MAX_BUFFERED_BYTES)
+            && self.kept.as_ref().is_some_and(|kept| !kept.is_full)
     }
 
     /// Reads one frame into memory. Dropping the future loses nothing.
     pub async fn read_ahead(&mut self) {
         let chunk = poll_fn(|cx| self.poll_chunk(cx)).await;
-        match self.kept.as_mut().zip(chunk) {
-            Some((kept, chunk)) if kept.is_empty() => *kept = chunk.into(),
-            Some((kept, chunk)) => kept.extend_from_slice(&chunk),
-            None => {}
+        if let Some((kept, chunk)) = self.kept.as_mut().zip(chunk) {
+            kept.push(&chunk);
+        }
+        if let Some(kept) = self.kept.as_ref().filter(|_| self.is_whole()) {
+            self.length = Some(kept.length as u64);
         }
     }
 
-    /// Takes the bytes of a body that has ended without trailers.
-    pub fn take_whole(&mut self) -> Option<Bytes> {
-        self.kept.take_if(|_| matches!(self.rest, Rest::Ended(None))).map(Bytes::from)
+    /// Returns whether the body has ended without trailers.
+    pub fn is_whole(&self) -> bool {
+        matches!(self.rest, Rest::Ended(None))
+    }
+
+    /// Takes the bytes of a whole body of at most [`SMALL_BYTES`].
+    pub fn take_small(&mut self) -> Option<Bytes> {
+        if self.is_whole() { self.kept.as_mut()?.take_small() } else { None }
     }
 
     /// Returns the next chunk, which is not empty, or `None` once `rest` is no longer open.
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        let polled = self.poll_rest(cx);
+        match (&mut self.sender, &polled) {
+            _ if !matches!(self.rest, Rest::Open(_)) => self.sender = None,
+            (Some(sender), Poll::Ready(chunk)) => {
+                sender.record(Poll::Ready(chunk.as_ref().map_or(0, Bytes::len)))
+            }
+            (Some(sender), Poll::Pending) => sender.record(Poll::Pending),
+            (None, _) => {}
+        }
+        polled
+    }
+
+    fn poll_rest(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
         while let Rest::Open(body) = &mut self.rest {
             let frame = ready!(Pin::new(&mut *body).poll_frame(cx));
             let is_last = body.is_end_stream();
@@ -168,6 +203,8 @@ pub struct Reading {
     pub gate: Option<(Gate, Direction)>,
     /// The end of the body if it is cut.
     pub when_cut: WhenCut,
+    /// Limits and counts the bytes that the receiver has not taken yet.
+    pub flow: Option<Arc<Flow>>,
     /// A value that is dropped with the reader.
     pub kept: Option<Box<dyn Any + Send>>,
 }
@@ -180,18 +217,18 @@ impl Pipe {
     /// Returns the body for its only receiver.
     pub fn read_once(&self, reading: Reading) -> Body {
         let shared = &mut *lock(&self.0);
-        let start = shared.source.kept.take().unwrap_or_default();
-        self.reader(shared, start.into(), reading)
+        let start = shared.source.kept.take().unwrap_or_default().share();
+        self.reader(shared, start, reading)
     }
 
     /// Returns the body for one attempt, and cuts that of the previous attempt. Returns `None` if too much was read.
     pub fn read_again(&self, reading: Reading) -> Option<Body> {
         let shared = &mut *lock(&self.0);
-        let start = Bytes::copy_from_slice(shared.source.kept.as_ref()?);
+        let start = shared.source.kept.as_mut()?.share();
         Some(self.reader(shared, start, reading))
     }
 
-    fn reader(&self, shared: &mut Shared, start: Bytes, reading: Reading) -> Body {
+    fn reader(&self, shared: &mut Shared, start: VecDeque<Bytes>, reading: Reading) -> Body {
         let number = shared.reader.0 + 1;
         std::mem::replace(&mut shared.reader, (number, None)).1.into_iter().for_each(Waker::wake);
         let is_done = start.is_empty() && matches!(shared.source.rest, Rest::Ended(None));
@@ -201,7 +238,7 @@ impl Pipe {
 
     /// Returns the number of bytes that are kept for [`Pipe::read_again`], or `None` if that would fail.
     pub fn kept_bytes(&self) -> Option<usize> {
-        lock(&self.0).source.kept.as_ref().map(Vec::len)
+        lock(&self.0).source.kept.as_ref().map(|kept| kept.length)
     }
 
     /// Frees the memory for further attempts.
@@ -242,8 +279,8 @@ impl Pipe {
 struct Reader {
     pipe: Pipe,
     number: u64,
-    /// The bytes that were read before this reader began.
-    start: Bytes,
+    /// The bytes that were read from the source, and are not sent yet.
+    start: VecDeque<Bytes>,
     /// The unsent part of the declared length.
     left: Option<u64>,
     /// Whether the last frame was returned.
@@ -263,7 +300,7 @@ impl Reader {
         if reader.0 != self.number || matches!(source.rest, Rest::Cut) {
             return Poll::Ready(Err(None));
         }
-        let mut chunk = Some(std::mem::take(&mut self.start)).filter(|start| !start.is_empty());
+        let mut chunk = self.start.pop_front();
         if chunk.is_none() && matches!(source.rest, Rest::Open(_)) {
             let polled = source.poll_chunk(cx);
             *awaits_sender = polled.is_pending();
@@ -271,16 +308,25 @@ impl Reader {
                 reader.1 = Some(cx.waker().clone());
             }
             (chunk, *last_chunk_at) = (ready!(polled), Instant::now());
-            match source.kept.as_mut().zip(chunk.as_ref()) {
-                Some((kept, chunk)) if kept.len() + chunk.len() <= MAX_BUFFERED_BYTES => {
-                    kept.extend_from_slice(chunk)
+            if let Some((kept, chunk)) = source.kept.as_mut().zip(chunk.as_ref()) {
+                if !kept.is_full {
+                    kept.push(chunk);
                 }
-                Some(_) => source.kept = None,
-                None => {}
+                source.kept.take_if(|kept| kept.is_full);
             }
         }
+        if let Some(flow) = &self.reading.flow
+            && let Some(mut bytes) = chunk.take()
+        {
+            if bytes.len() > SMALL_BYTES {
+                self.start.push_front(bytes.split_off(SMALL_BYTES));
+            }
+            chunk = Some(flow.send(bytes));
+        }
         Poll::Ready(match (chunk, &mut source.rest) {
-            (Some(chunk), rest) => Ok((Some(Frame::data(chunk)), matches!(rest, Rest::Ended(None)))),
+            (Some(chunk), rest) => {
+                Ok((Some(Frame::data(chunk)), self.start.is_empty() && matches!(rest, Rest::Ended(None))))
+            }
             (None, Rest::Ended(trailers)) => Ok((trailers.clone().map(Frame::trailers), true)),
             (None, Rest::Broken(error)) => {
                 Err(Some(error.take().unwrap_or_else(|| Error::new("the body is broken"))))
@@ -298,6 +344,9 @@ impl HttpBody for Reader {
         let this = self.get_mut();
         if this.is_done || this.error.is_some() {
             return Poll::Ready(this.error.take().map(Err));
+        }
+        if let Some(flow) = &this.reading.flow {
+            ready!(flow.poll_ready(cx));
         }
         let polled = ready!(this.poll_source(cx));
         let passes = || this.reading.gate.as_ref().is_none_or(|(gate, direction)| gate(*direction));
@@ -348,8 +397,9 @@ mod tests {
             while reads_ahead && source.can_read_ahead() {
                 source.read_ahead().await;
             }
-            if let Some(whole) = source.take_whole() {
-                assert_eq!((chunks, whole.len()), (2, 2 << 20));
+            if source.is_whole() {
+                let whole = source.share().read_once(Reading::default());
+                assert_eq!((chunks, whole.size_hint().exact()), (2, Some(2 << 20)));
                 continue;
             }
             let pipe = source.share();

@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::io;
+use std::os::fd::{AsRawFd as _, RawFd};
 use std::sync::OnceLock;
 use std::task::{Context, Poll};
 
@@ -18,13 +19,14 @@ use hyper_util::client::legacy;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use metasrv_client::root_cause;
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 use tonic::codegen::Service;
 
 use super::connection::socket::Outgoing;
 use super::connection::{
-    self, APP_CONNECT_TIMEOUT, HTTP2_PROTOCOL, PEER_CONNECT_TIMEOUT, PROTOCOL, Receiver, TLS_CONNECT_TIMEOUT,
+    self, APP_CONNECT_TIMEOUT, Allowance, HTTP2_PROTOCOL, PEER_CONNECT_TIMEOUT, PROTOCOL, Receiver,
+    TLS_CONNECT_TIMEOUT,
 };
 use crate::shard;
 use crate::tls::resolve::Resolver;
@@ -70,7 +72,13 @@ impl CallError {
 }
 
 #[derive(Clone)]
-enum Connector {
+struct Connector {
+    server: Server,
+    highest: RawFd,
+}
+
+#[derive(Clone)]
+enum Server {
     /// Connects to the application, whatever host a request names.
     #[cfg_attr(not(feature = "internal"), allow(dead_code))]
     App(std::net::SocketAddr),
@@ -88,15 +96,19 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let connector = self.clone();
+        let Connector { server, highest } = self.clone();
         let connect = async move {
-            Ok(TokioIo::new(match connector {
-                Connector::App(addr) => {
+            // The connection gets the descriptor that this socket frees.
+            if highest < RawFd::MAX && TcpSocket::new_v4()?.as_raw_fd() > highest {
+                return Err("too many connections are open; raise `ulimit -n`".into());
+            }
+            Ok(TokioIo::new(match server {
+                Server::App(addr) => {
                     let stream = timeout(APP_CONNECT_TIMEOUT, TcpStream::connect(addr)).await;
                     Outgoing::to_app(stream.map_err(io::Error::from)??)
                 }
-                Connector::Peer(mut tcp) => Outgoing::to_peer(tcp.call(uri).await?.into_inner(), |tcp| tcp),
-                Connector::SecurePeer(mut tls) => {
+                Server::Peer(mut tcp) => Outgoing::to_peer(tcp.call(uri).await?.into_inner(), |tcp| tcp),
+                Server::SecurePeer(mut tls) => {
                     let stream = timeout(TLS_CONNECT_TIMEOUT, tls.call(uri)).await;
                     Outgoing::to_peer(stream.map_err(io::Error::from)??.into_inner(), |tls| tls.get_ref().0)
                 }
@@ -113,18 +125,16 @@ pub struct Client {
 }
 
 impl Client {
-    /// Returns a client for a sidecar's application. Without `is_pooled`, it opens a connection for each request.
+    /// Returns a client for a sidecar's application. Without idle connections, it opens one for each request.
     #[cfg(feature = "internal")]
-    pub fn for_app(addr: std::net::SocketAddr, is_http2: bool, is_pooled: bool) -> Client {
-        let mut builder = connection::client(Receiver::App, is_http2);
-        if !is_pooled {
-            builder.pool_max_idle_per_host(0);
-        }
-        Client { pool: builder.build(Connector::App(addr)), is_http2 }
+    pub fn for_app(addr: std::net::SocketAddr, is_http2: bool, allowance: Allowance) -> Client {
+        Client::new(Server::App(addr), is_http2, allowance)
     }
 
-    fn for_peers(connector: Connector, is_http2: bool) -> Client {
-        Client { pool: connection::client(Receiver::Peer, is_http2).build(connector), is_http2 }
+    fn new(server: Server, is_http2: bool, Allowance { idle, highest }: Allowance) -> Client {
+        let receiver = if matches!(server, Server::App(_)) { Receiver::App } else { Receiver::Peer };
+        let mut builder = connection::client(receiver, is_http2);
+        Client { pool: builder.pool_max_idle_per_host(idle).build(Connector { server, highest }), is_http2 }
     }
 
     /// Sends a request with an absolute URI, and returns once the response's head has arrived.
@@ -149,14 +159,15 @@ pub(super) struct PeerClient {
     tls: Option<ClientTls>,
     /// Created at the first request to a node with TLS, so that unreadable files fail only that request.
     secure: OnceLock<Client>,
+    pub allowance: Allowance,
 }
 
 impl PeerClient {
-    pub fn new(tls: Option<&ClientTls>, is_http2: bool) -> PeerClient {
+    pub fn new(tls: Option<&ClientTls>, is_http2: bool, allowance: Allowance) -> PeerClient {
         let mut connector = HttpConnector::new_with_resolver(Resolver::default());
         connector.set_connect_timeout(Some(PEER_CONNECT_TIMEOUT));
-        let plain = Client::for_peers(Connector::Peer(connector), is_http2);
-        PeerClient { plain, tls: tls.cloned(), secure: OnceLock::new() }
+        let plain = Client::new(Server::Peer(connector), is_http2, allowance);
+        PeerClient { plain, tls: tls.cloned(), secure: OnceLock::new(), allowance }
     }
 
     fn secure(&self, addr: &str) -> shard::Result<&Client> {
@@ -169,9 +180,9 @@ impl PeerClient {
         let tls = tls
             .offering(if is_http2 { HTTP2_PROTOCOL } else { PROTOCOL })
             .map_err(|error| unusable(&error.to_string()))?;
-        Ok(self
-            .secure
-            .get_or_init(|| Client::for_peers(Connector::SecurePeer(tls::client::Connector(tls)), is_http2)))
+        Ok(self.secure.get_or_init(|| {
+            Client::new(Server::SecurePeer(tls::client::Connector(tls)), is_http2, self.allowance)
+        }))
     }
 
     /// Sends a request to `addr`. The error is `Retry` only if the node has not processed the request.
@@ -203,7 +214,7 @@ mod tests {
     /// Sends a request over HTTP/2, and returns its error, if there is one within an hour. `serve` gets the connection.
     async fn error_of<F: Future>(serve: impl FnOnce(TcpStream) -> F) -> Option<shard::Error> {
         let (listener, client) =
-            (TcpListener::bind("127.0.0.1:0").await.unwrap(), PeerClient::new(None, true));
+            (TcpListener::bind("127.0.0.1:0").await.unwrap(), PeerClient::new(None, true, Allowance::ANY));
         let addr = listener.local_addr().unwrap().to_string();
         let serve = async { serve(listener.accept().await.unwrap().0).await };
         tokio::select! {

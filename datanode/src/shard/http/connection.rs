@@ -5,14 +5,17 @@
 pub(crate) mod socket;
 mod watchdog;
 
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, RawFd};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::HeaderMap;
+use hyper::rt::Executor;
 use hyper_util::client::legacy::{Builder as ClientBuilder, Client};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use hyper_util::server::conn::auto::Builder as ServerBuilder;
 use socket2::{SockRef, TcpKeepalive};
+use tokio::sync::Notify;
 
 /// The protocol that nodes offer each other through ALPN.
 pub(super) const PROTOCOL: &[u8] = b"http/1.1";
@@ -35,10 +38,14 @@ const PARSED_HEADERS: usize = MAX_HEADERS + 32;
 const HARMLESS_HEAD_BYTES: usize = 8_000;
 
 /// Number of unread bytes that one HTTP/2 stream may hold.
-const STREAM_WINDOW: u32 = 256 << 10;
+pub const STREAM_WINDOW: u32 = 128 << 10;
 
 /// The same for a connection. It is large, so that streams with stalled readers do not block the others.
 const CONNECTION_WINDOW: u32 = 1 << 30;
+
+/// Number of bytes that the kernel queues for a sidecar's client, beyond those in flight. Without a limit it queues
+/// megabytes, and a slow reader looks like one that has stopped.
+const UNSENT_BYTES: u32 = 128 << 10;
 
 /// Number of cancelled calls that may wait in a connection, as they do while this process stalls.
 const MAX_CANCELLED_CALLS: usize = 65_536;
@@ -54,11 +61,15 @@ pub(super) const TLS_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time for which an idle connection to another node is reused.
 const PEER_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-const MAX_IDLE_CONNECTIONS_PER_NODE: usize = 256;
 
 /// Time for which an idle connection to the application is reused. An application that closes one looks like a lost
 /// response, and common servers do so after two seconds or more.
 const APP_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Time limits of a sidecar's ports: from the first byte of an HTTP/1 head to its end, and for a connection's first byte.
+/// The second exceeds [`PEER_IDLE_TIMEOUT`], because a pool may keep a connection that it has never used.
+pub(super) const HEAD_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const SILENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time for which a client may keep an upgraded connection open after the server has closed it.
 pub(super) const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(20);
@@ -106,8 +117,21 @@ pub(super) enum Receiver {
     /// Another node.
     Peer,
     /// A sidecar's application.
-    #[cfg_attr(not(feature = "internal"), allow(dead_code))]
     App,
+}
+
+/// The descriptors that a client may use.
+#[derive(Clone, Copy)]
+pub struct Allowance {
+    /// Number of idle connections to one server.
+    pub idle: usize,
+    /// Highest descriptor of a connection.
+    pub highest: RawFd,
+}
+
+impl Allowance {
+    /// The allowance in a process that does not divide its descriptors.
+    pub const ANY: Allowance = Allowance { idle: 256, highest: RawFd::MAX };
 }
 
 /// Returns the settings of an HTTP client.
@@ -126,7 +150,6 @@ pub(super) fn client(receiver: Receiver, is_http2: bool) -> ClientBuilder {
     match receiver {
         Receiver::Peer => builder
             .pool_idle_timeout(PEER_IDLE_TIMEOUT)
-            .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS_PER_NODE)
             .http2_keep_alive_while_idle(true)
             .http2_keep_alive_interval(Silence::PEER.before_probes())
             .http2_keep_alive_timeout(Silence::PEER.before_probes()),
@@ -148,10 +171,32 @@ pub enum Callers {
     Service,
 }
 
+tokio::task_local! {
+    /// Ends the task of the current HTTP/2 stream, which resets the stream.
+    pub(super) static STREAM_END: Arc<Notify>;
+}
+
+/// Runs each HTTP/2 stream in a task that can be ended. hyper does not poll a body while the client's window is closed.
+#[derive(Clone)]
+pub(super) struct Streams;
+
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Streams {
+    fn execute(&self, stream: F) {
+        let end = Arc::new(Notify::new());
+        tokio::spawn(STREAM_END.scope(Arc::clone(&end), async move {
+            tokio::select! {
+                biased;
+                () = stream => {}
+                () = end.notified() => {}
+            }
+        }));
+    }
+}
+
 /// Returns the settings of a port.
-pub(super) fn server(callers: Callers) -> ServerBuilder<TokioExecutor> {
-    let mut builder = ServerBuilder::new(TokioExecutor::new());
-    builder.http1().max_headers(PARSED_HEADERS);
+pub(super) fn server(callers: Callers) -> ServerBuilder<Streams> {
+    let mut builder = ServerBuilder::new(Streams);
+    builder.http1().max_headers(PARSED_HEADERS).max_buf_size(PARSED_HEAD_BYTES as usize);
     let mut http2 = builder.http2();
     http2
         .timer(TokioTimer::new())
@@ -170,7 +215,8 @@ pub(super) fn server(callers: Callers) -> ServerBuilder<TokioExecutor> {
     builder
 }
 
-fn head_bytes(target: &str, headers: &HeaderMap) -> usize {
+/// Returns the size of a head, as its limit counts it.
+pub fn head_bytes(target: &str, headers: &HeaderMap) -> usize {
     headers.iter().fold(target.len(), |sum, (name, value)| sum + name.as_str().len() + value.len())
 }
 

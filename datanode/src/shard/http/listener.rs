@@ -1,9 +1,10 @@
 //! [`Listener`] and [`serve`]: a node's HTTP port, in plaintext or with the cluster's TLS.
 
 use std::convert::Infallible;
-use std::io::{self, Write as _};
+use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd as _, RawFd};
+use std::os::fd::{AsFd as _, AsRawFd as _, RawFd};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -16,7 +17,7 @@ use axum::response::{IntoResponse as _, Response};
 use futures_util::FutureExt as _;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
 use hyper_util::server::conn::auto::Builder;
 use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
@@ -26,9 +27,12 @@ use tonic::codegen::Service as _;
 use tonic::transport::server::Connected as _;
 
 use super::body::{Reading, Source};
+use super::budget::{Exchange, Farewell, Place, Room};
 use super::connection::socket::{Accepted, Stream};
-use super::connection::{self, Callers, LINGER_TIMEOUT, PROTOCOL};
+use super::connection::{self, Callers, LINGER_TIMEOUT, PROTOCOL, STREAM_END, Streams};
+use super::relay::marked_response;
 use super::stream::declared_length;
+use crate::shard::error::RETRY;
 use crate::shard::{Error, Result};
 use crate::tls::incoming::{ListenerOptions, Peer, Unserved, UnservedCallback, incoming};
 use crate::tls::{Clients, ServerTls, TlsFiles};
@@ -39,9 +43,13 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Size of a request body that is skipped after an early response. A larger one ends its connection.
 const SKIPPED_BYTES: u64 = 64 << 10;
 
-/// The response to a connection for which there is no descriptor.
-const EXHAUSTED: &[u8] =
-    b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\nretry-after: 1\r\ncontent-length: 0\r\n\r\n";
+/// Time for which a connection without room stays open, so that its client can read the refusal.
+const REFUSAL_TIME: Duration = Duration::from_millis(500);
+
+/// The responses on a connection that is ended before its request had any effect.
+const UNAVAILABLE: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\nretry-after: 1\r\n\
+    metasrv-outcome: retry\r\ncontent-length: 0\r\n\r\n";
+const TIMEOUT: &[u8] = b"HTTP/1.1 408 Request Timeout\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
 
 /// A port for [`serve`]. `Process` creates one from the standard settings.
 pub struct Listener {
@@ -95,23 +103,36 @@ pub async fn serve(listener: Listener, app: axum::Router) -> io::Result<()> {
     let app: axum::Router = app.with_state(());
     let respond =
         move |request: Request| app.clone().call(request).map(|Ok::<_, Infallible>(response)| response);
-    serve_port(listener, Callers::Service, RawFd::MAX, respond).await;
+    serve_port(listener, Callers::Service, None, respond).await;
     Ok(())
 }
 
-/// Serves a port until the future is dropped. Its connections then close once they are idle. A connection whose
-/// descriptor is above `highest` is refused.
+/// Serves a port until the future is dropped. Its connections then close once they are idle. With a `room`, each
+/// request has an `Arc<Exchange>` in its extensions.
 pub async fn serve_port<F: Future<Output = Response> + Send + 'static>(
     Listener { tcp, tls }: Listener,
     callers: Callers,
-    highest: RawFd,
+    room: Option<Arc<Room>>,
     respond: impl Fn(Request) -> F + Clone + Send + 'static,
 ) {
     let (settings, told) = (Arc::new(connection::server(callers)), log_refusals());
-    let is_open = watch::Sender::new(());
-    let spawn = move |stream, peer, addr| {
+    let highest = room.as_ref().map_or(RawFd::MAX, |room| room.highest);
+    let (is_open, mut full_since) = (watch::Sender::new(()), None);
+    let mut spawn = async move |stream: Box<dyn Stream>, peer, addr| {
+        let place = match &room {
+            Some(room) => Some(
+                room.admit(stream.as_fd().as_raw_fd(), callers == Callers::Public, &mut full_since).await,
+            ),
+            None => None,
+        };
         let caller = Caller { addr, peer };
-        tokio::spawn(caller.serve(stream, Arc::clone(&settings), is_open.subscribe(), respond.clone()));
+        tokio::spawn(caller.serve(
+            stream,
+            place,
+            Arc::clone(&settings),
+            is_open.subscribe(),
+            respond.clone(),
+        ));
     };
     if tls.is_some() {
         let (mut connections, accept) = incoming(tcp, ListenerOptions { tls, highest, told });
@@ -119,7 +140,7 @@ pub async fn serve_port<F: Future<Output = Response> + Send + 'static>(
             while let Some(connection) = connections.next().await {
                 if let Ok((addr, connection)) = connection.and_then(|it| Ok((it.peer_addr()?, it))) {
                     let peer = connection.connect_info();
-                    spawn(Box::new(connection) as Box<dyn Stream>, peer, addr);
+                    spawn(Box::new(connection), peer, addr).await;
                 }
             }
         };
@@ -128,15 +149,7 @@ pub async fn serve_port<F: Future<Output = Response> + Send + 'static>(
     }
     loop {
         match tcp.accept().await {
-            Ok((stream, addr)) if stream.as_raw_fd() > highest => {
-                told(
-                    Unserved::Exhausted,
-                    &addr.to_string(),
-                    "too many connections are open; raise `ulimit -n`",
-                );
-                let _ = stream.into_std().and_then(|mut stream| stream.write(EXHAUSTED));
-            }
-            Ok((stream, addr)) => spawn(Box::new(stream), Peer::default(), addr),
+            Ok((stream, addr)) => spawn(Box::new(stream), Peer::default(), addr).await,
             Err(error) => {
                 told(Unserved::Exhausted, "", &error.to_string());
                 sleep(ACCEPT_PAUSE).await;
@@ -151,42 +164,82 @@ struct Caller {
     peer: Peer,
 }
 
+/// Resolves when a connection must give up its place.
+async fn displaced(place: Option<&Place>) {
+    match place {
+        Some(place) if place.is_refused => sleep(REFUSAL_TIME).await,
+        Some(place) => place.account.end_signal.notified().await,
+        None => std::future::pending().await,
+    }
+}
+
 impl Caller {
     async fn serve<F: Future<Output = Response> + Send + 'static>(
         self,
         stream: Box<dyn Stream>,
-        settings: Arc<Builder<TokioExecutor>>,
+        place: Option<Place>,
+        settings: Arc<Builder<Streams>>,
         mut is_open: watch::Receiver<()>,
         respond: impl Fn(Request) -> F + Clone + Send + 'static,
     ) {
-        let (socket, closer) = Accepted::new(stream);
-        let ends_response = Arc::clone(&socket.ends_response);
+        let account = place.as_ref().map(|place| Arc::clone(&place.account));
+        let (socket, closer) = Accepted::new(stream, account.clone());
+        let (ends_response, is_refused) =
+            (Arc::clone(&socket.ends_response), place.as_ref().is_some_and(|place| place.is_refused));
         let service = service_fn(move |request: Request<Incoming>| {
             let mut request = request.map(Body::new);
             request.extensions_mut().insert(ConnectInfo(self.addr));
-            let (refusal, respond) = (refuse_viewer(&self.peer, &request), respond.clone());
+            let refusal = is_refused.then(refuse_connection).or_else(|| refuse_viewer(&self.peer, &request));
             let ends_response = (request.version() == Version::HTTP_10).then(|| Arc::clone(&ends_response));
+            let (respond, account) = (respond.clone(), account.clone());
+            // hyper reads on before it polls the future. In HTTP/2, only that future knows its stream.
+            let begun =
+                account.as_ref().filter(|_| request.version() != Version::HTTP_2).map(|it| it.begin(None));
             // An unboxed future would enlarge the task of each idle connection.
             Box::pin(async move {
-                Ok::<_, Infallible>(match refusal {
+                let accounted = begun.or_else(|| Some(account?.begin(STREAM_END.try_with(Arc::clone).ok())));
+                let response = match refusal {
                     Some(refusal) => refusal,
-                    None => exchange(request, respond, ends_response).await,
-                })
+                    None => exchange(request, respond, accounted.as_ref(), ends_response).await,
+                };
+                accounted.into_iter().for_each(|it| it.record_response(!response.status().is_server_error()));
+                Ok::<_, Infallible>(response)
             })
         });
         // The box is freed at an upgrade, while this task waits for the connection's end.
         let mut connection = Box::pin(settings.serve_connection_with_upgrades(TokioIo::new(socket), service));
-        let ended = tokio::select! {
-            biased;
-            ended = &mut connection => ended,
-            _ = is_open.changed() => {
-                connection.as_mut().graceful_shutdown();
-                connection.as_mut().await
+        let served = async {
+            tokio::select! {
+                biased;
+                ended = &mut connection => ended,
+                _ = is_open.changed() => {
+                    connection.as_mut().graceful_shutdown();
+                    connection.as_mut().await
+                }
             }
         };
+        let mut displaced = pin!(displaced(place.as_ref()));
+        let has_failed = tokio::select! {
+            biased;
+            ended = served => Some(ended.is_err()),
+            () = &mut displaced => None,
+        };
+        let account = place.as_ref().map(|place| &place.account);
+        let farewell = account.and_then(|account| account.farewell());
         drop(connection);
-        // The client sees any failure as the end of its connection.
-        closer.close(ended.is_err()).await;
+        match (farewell, has_failed) {
+            (Some(Farewell::Unavailable), _) => closer.close_with(UNAVAILABLE),
+            (Some(Farewell::Timeout), _) => closer.close_with(TIMEOUT),
+            (None, None) => {}
+            (None, Some(has_failed)) => {
+                account.into_iter().for_each(|account| account.record_close());
+                // The client sees any failure as the end of its connection.
+                tokio::select! {
+                    () = closer.close(has_failed) => {}
+                    () = displaced => {}
+                }
+            }
+        }
     }
 }
 
@@ -194,14 +247,17 @@ impl Caller {
 async fn exchange<F: Future<Output = Response>>(
     mut request: Request,
     respond: impl FnOnce(Request) -> F,
+    accounted: Option<&Arc<Exchange>>,
     ends_response: Option<Arc<AtomicBool>>,
 ) -> Response {
+    accounted.into_iter().for_each(|it| _ = request.extensions_mut().insert(Arc::clone(it)));
     let (version, waits_for_100) = (request.version(), request.headers().contains_key(EXPECT));
     let body = request.body_mut();
     let can_be_skipped = !waits_for_100 && body.size_hint().exact().is_some_and(|it| it <= SKIPPED_BYTES);
     let upload = (!body.is_end_stream()).then(|| {
-        let (pipe, (is_read, dropped)) =
-            (Source::new(std::mem::take(body), version).share(), oneshot::channel::<()>());
+        let mut source = Source::new(std::mem::take(body), version);
+        accounted.into_iter().for_each(|it| source.watch_sender(Arc::clone(it)));
+        let (pipe, (is_read, dropped)) = (source.share(), oneshot::channel::<()>());
         *body = pipe.read_once(Reading { kept: Some(Box::new(is_read)), ..Reading::default() });
         (pipe, dropped)
     });
@@ -238,6 +294,12 @@ fn log_refusals() -> UnservedCallback {
             }
         }
     })
+}
+
+/// Returns the response on a connection for which there is no room.
+fn refuse_connection() -> Response {
+    let response = marked_response(RETRY, "too many connections are open; raise `ulimit -n`");
+    ([(CONNECTION, "close")], response).into_response()
 }
 
 /// Returns the response to a viewer, who may only scrape the metrics.

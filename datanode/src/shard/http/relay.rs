@@ -14,6 +14,7 @@ use tonic::Status;
 
 use super::body::Source;
 use super::client::PeerClient;
+use super::connection::Allowance;
 use super::headers::{self, Gateway};
 use super::stream::{self, Asked, Ending, Upgrade};
 use crate::Route;
@@ -39,8 +40,8 @@ pub struct Relay {
 
 impl Relay {
     /// Creates a relay that speaks HTTP/1.
-    pub fn new(forwarder: Arc<Forwarder>) -> Relay {
-        let client = PeerClient::new(forwarder.client.config().tls.as_ref(), false);
+    pub fn new(forwarder: Arc<Forwarder>, allowance: Allowance) -> Relay {
+        let client = PeerClient::new(forwarder.client.config().tls.as_ref(), false, allowance);
         let gateway = Gateway::new(forwarder.client.member_id());
         Relay { forwarder, client, http2: None, ends_above: u64::MAX, gateway }
     }
@@ -48,7 +49,8 @@ impl Relay {
     /// Sends all requests but upgrades over HTTP/2.
     #[cfg(feature = "internal")]
     pub fn use_http2(&mut self) {
-        self.http2 = Some(PeerClient::new(self.forwarder.client.config().tls.as_ref(), true));
+        self.http2 =
+            Some(PeerClient::new(self.forwarder.client.config().tls.as_ref(), true, self.client.allowance));
     }
 
     /// Makes a response end its connection while the node is stopping.

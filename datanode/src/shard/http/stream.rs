@@ -126,7 +126,7 @@ pub fn end_with(response: Response<Source>, asked: Asked, Ending { mut ended, ga
             }
         });
         let gate = gate.map(|gate| (gate, Direction::ToClient));
-        pipe.read_once(Reading { gate, when_cut, kept: Some(Box::new(is_read)) })
+        pipe.read_once(Reading { gate, when_cut, flow: None, kept: Some(Box::new(is_read)) })
     })
 }
 

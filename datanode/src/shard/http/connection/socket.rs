@@ -1,6 +1,8 @@
 //! [`Outgoing`] and [`Accepted`]: the sockets below hyper, which decide how a connection ends.
 
+use std::future::poll_fn;
 use std::io::{self, ErrorKind, IoSlice};
+use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd as _};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -8,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::task::AtomicWaker;
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use socket2::SockRef;
@@ -16,9 +19,19 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
+use super::super::budget::{Account, SMALL_BYTES};
 use super::watchdog::Watchdog;
-use super::{LINGER_SILENCE, LINGER_TIMEOUT, Silence};
+use super::{LINGER_SILENCE, LINGER_TIMEOUT, Silence, UNSENT_BYTES};
 use crate::tls::dial::Wire;
+
+/// Reads at most [`SMALL_BYTES`]. hyper enlarges its buffer after each read that fills it, up to 400 kB.
+fn poll_read_little(
+    stream: impl AsyncRead + Unpin,
+    cx: &mut Context<'_>,
+    buffer: &mut ReadBuf<'_>,
+) -> Poll<io::Result<()>> {
+    Pin::new(&mut stream.take(SMALL_BYTES as u64)).poll_read(cx, buffer)
+}
 
 /// Closes the sending half of a connection to the application, which then sees that its client has left.
 #[derive(Clone, Default)]
@@ -104,7 +117,7 @@ impl AsyncRead for Outgoing {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let (this, before) = (self.get_mut(), buffer.filled().len());
-        let mut polled = Pin::new(&mut this.stream).poll_read(cx, buffer);
+        let mut polled = poll_read_little(&mut this.stream, cx, buffer);
         if let Some(watchdog) = &mut this.watchdog {
             polled = watchdog.watch(cx, polled);
         } else if polled.is_pending() && this.hang_up.as_ref().is_some_and(|it| it.take_request(cx)) {
@@ -166,10 +179,14 @@ pub struct Accepted {
     pub ends_response: Arc<AtomicBool>,
     resets_on_close: bool,
     is_shut_down: bool,
+    account: Option<Arc<Account>>,
+    /// Whether the last write had to wait.
+    is_blocked: bool,
 }
 
 struct Dropped {
     stream: Box<dyn Stream>,
+    is_blocked: bool,
     is_shut_down: bool,
 }
 
@@ -180,7 +197,7 @@ impl Closer {
     /// Waits until the connection is dropped. Unless it has failed, reads until the client closes too: a close with unread
     /// data is a reset, with which the client could lose its last response.
     pub async fn close(self, has_failed: bool) {
-        let Ok(Dropped { mut stream, is_shut_down }) = self.0.await else { return };
+        let Ok(Dropped { mut stream, is_shut_down, .. }) = self.0.await else { return };
         if has_failed && !is_shut_down {
             return;
         }
@@ -190,25 +207,42 @@ impl Closer {
             if !is_shut_down {
                 stream.shutdown().await?;
             }
-            let mut discarded = Vec::with_capacity(16 << 10);
-            while timeout(LINGER_SILENCE, stream.read_buf(&mut discarded)).await?? > 0 {
-                discarded.clear();
-            }
+            let mut discard = |cx: &mut Context<'_>| {
+                let mut space = [MaybeUninit::uninit(); SMALL_BYTES];
+                let mut buffer = ReadBuf::uninit(&mut space);
+                Pin::new(&mut stream).poll_read(cx, &mut buffer).map_ok(|()| buffer.filled().len())
+            };
+            while timeout(LINGER_SILENCE, poll_fn(&mut discard)).await?? > 0 {}
             io::Result::Ok(())
         };
         // The socket is closed in any case.
         let _ = timeout(LINGER_TIMEOUT, linger).await;
     }
+
+    /// Closes a dropped connection at once. It first sends `response`, unless an earlier one is unfinished.
+    pub fn close_with(mut self, response: &[u8]) {
+        if let Ok(Dropped { mut stream, is_blocked: false, is_shut_down: false }) = self.0.try_recv() {
+            // The client sees the close in any case.
+            let _ = async { stream.write_all(response).await.and(stream.shutdown().await) }.now_or_never();
+        }
+    }
 }
 
 impl Accepted {
-    pub fn new(stream: Box<dyn Stream>) -> (Accepted, Closer) {
+    pub fn new(stream: Box<dyn Stream>, account: Option<Arc<Account>>) -> (Accepted, Closer) {
         Silence::CLIENT.apply(&stream);
+        if account.is_some() {
+            // Setting the option fails only on a connection that is already closed.
+            let _ = SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES);
+        }
         let watchdog = Watchdog::new(stream.as_fd().as_raw_fd(), Silence::CLIENT);
-        let ((closer, dropped), (ends_response, resets_on_close, is_shut_down)) =
+        let ((closer, dropped), (ends_response, resets_on_close, is_shut_down, is_blocked)) =
             (oneshot::channel(), Default::default());
         let stream = Some((stream, closer));
-        (Accepted { stream, watchdog, ends_response, resets_on_close, is_shut_down }, Closer(dropped))
+        (
+            Accepted { stream, watchdog, ends_response, resets_on_close, is_shut_down, account, is_blocked },
+            Closer(dropped),
+        )
     }
 
     fn stream(&mut self) -> io::Result<Pin<&mut Box<dyn Stream>>> {
@@ -224,6 +258,13 @@ impl Accepted {
             SockRef::from(&*self.stream()?).set_linger(Some(Duration::ZERO))?;
         }
         let polled = write(self.stream()?, cx);
+        if let Some(account) = self.account.as_ref().filter(|_| self.is_blocked || polled.is_pending())
+            && !account.record_write(polled.is_pending().then(|| cx.waker()))
+        {
+            self.is_blocked = true;
+            return Poll::Ready(Err(ErrorKind::ConnectionAborted.into()));
+        }
+        self.is_blocked = polled.is_pending();
         self.watchdog.watch_write(cx, polled)
     }
 }
@@ -234,7 +275,14 @@ impl AsyncRead for Accepted {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let polled = self.stream()?.poll_read(cx, buffer);
+        let before = buffer.filled().len();
+        let polled = poll_read_little(self.stream()?, cx, buffer);
+        if polled.is_ready()
+            && self.account.as_ref().is_some_and(|it| !it.record_read(&buffer.filled()[before..]))
+        {
+            buffer.set_filled(before);
+            return Poll::Ready(Err(ErrorKind::OutOfMemory.into()));
+        }
         self.watchdog.watch(cx, polled)
     }
 }
@@ -272,7 +320,8 @@ impl AsyncWrite for Accepted {
 impl Drop for Accepted {
     fn drop(&mut self) {
         if let Some((stream, closer)) = self.stream.take() {
-            let _ = closer.send(Dropped { stream, is_shut_down: self.is_shut_down });
+            let _ =
+                closer.send(Dropped { stream, is_blocked: self.is_blocked, is_shut_down: self.is_shut_down });
         }
     }
 }
@@ -301,7 +350,7 @@ mod tests {
     async fn the_kernel_probes_both_kinds_of_connection() {
         let (client, server) = connection().await;
         let copies = [&client, &server].map(|socket| socket.as_fd().try_clone_to_owned().unwrap());
-        let _wrapped = (Outgoing::to_peer(client, |tcp| tcp), Accepted::new(Box::new(server)));
+        let _wrapped = (Outgoing::to_peer(client, |tcp| tcp), Accepted::new(Box::new(server), None));
         assert_eq!(copies.map(|it| keepalive_of(&it)), [10, 120].map(|it| Some(Duration::from_secs(it))));
     }
 
@@ -322,7 +371,7 @@ mod tests {
     #[tokio::test]
     async fn a_client_can_finish_its_upload_after_an_early_response() {
         let (mut client, server) = connection().await;
-        let (mut server, closer) = Accepted::new(Box::new(server));
+        let (mut server, closer) = Accepted::new(Box::new(server), None);
         server.write_all(b"413").await.unwrap();
         drop(server);
         tokio::spawn(closer.close(false));

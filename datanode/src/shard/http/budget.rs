@@ -1,0 +1,204 @@
+//! [`Budget`]: the memory that a proxy spends on its clients, and the rule by which it takes some back.
+//!
+//! An [`Account`] records what one connection or HTTP/2 stream holds, and since when it has waited for its client. A
+//! waiting client keeps what it holds until something runs short. The one that has waited longest is then ended.
+
+// The shard layer's ports have no budget.
+#![cfg_attr(not(feature = "internal"), allow(dead_code, unused_imports))]
+
+mod account;
+mod flow;
+mod refusals;
+mod room;
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, sleep};
+
+pub use self::account::{Account, Charge, Exchange, Required};
+pub(super) use self::account::{Farewell, Sender};
+pub use self::flow::Flow;
+pub use self::refusals::{Limit, Refusals};
+pub(super) use self::room::Place;
+pub use self::room::Room;
+use crate::mutex::lock;
+
+/// Size of a body that always passes, and of the chunks of any other. It is just below a power of two, at which hyper
+/// would enlarge its buffers.
+pub const SMALL_BYTES: usize = 16_000;
+
+/// Time after which a client that has sent or read less than [`SMALL_BYTES`] has stalled.
+pub const STALL: Duration = Duration::from_secs(1);
+
+const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Pause after a search that has found no client to end.
+const SEARCH_PAUSE: Duration = Duration::from_millis(20);
+
+/// Limits the rate of futile searches, each of which reads all accounts.
+#[derive(Default)]
+pub struct Search(Mutex<Option<Instant>>);
+
+impl Search {
+    /// Runs `search` unless it has just failed. Returns whether it has succeeded.
+    pub fn run(&self, search: impl FnOnce() -> bool) -> bool {
+        if lock(&self.0).is_some_and(|failed_at| failed_at.elapsed() < SEARCH_PAUSE) {
+            return false;
+        }
+        let has_found = search();
+        *lock(&self.0) = (!has_found).then(Instant::now);
+        has_found
+    }
+}
+
+/// Returns the accounts that have a rank, the highest first.
+pub fn ranked<R: Ord + Copy>(
+    accounts: impl IntoIterator<Item = Arc<Account>>,
+    rank: impl Fn(&Account) -> Option<R>,
+) -> impl Iterator<Item = Arc<Account>> {
+    let mut accounts: Vec<_> = accounts.into_iter().filter_map(|it| Some((rank(&it)?, it))).collect();
+    accounts.sort_unstable_by_key(|(rank, _)| std::cmp::Reverse(*rank));
+    accounts.into_iter().map(|(_, account)| account)
+}
+
+/// The part of the budget that a request may use.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Priority {
+    /// Seven eighths, for a large body on a new connection.
+    Bulk,
+    /// All of it, for any other request on a new connection.
+    Small,
+    /// All of it, and an eighth that is certain even while streams that have just stalled exceed the budget.
+    Regular,
+}
+
+/// The bytes that all bodies and large heads share.
+pub struct Budget {
+    limit: usize,
+    used: AtomicUsize,
+    /// The bytes that are certain for [`Priority::Regular`].
+    reserve: Arc<Semaphore>,
+    next_id: AtomicUsize,
+    accounts: Mutex<HashMap<usize, Weak<Account>>>,
+    search: Search,
+    /// The refused requests and the ended clients.
+    pub refusals: Refusals,
+}
+
+impl Budget {
+    /// Creates a budget, and spawns the task that enforces it.
+    pub fn start(limit: usize) -> Arc<Budget> {
+        let (used, next_id, accounts, search, refusals) = Default::default();
+        let reserve = Arc::new(Semaphore::new(limit / 8));
+        let budget = Arc::new(Budget { limit, used, reserve, next_id, accounts, search, refusals });
+        let weak = Arc::downgrade(&budget);
+        tokio::spawn(async move {
+            while weak.upgrade().map(|budget| budget.sweep()).is_some() {
+                sleep(SWEEP_INTERVAL).await;
+            }
+        });
+        budget
+    }
+
+    /// Returns the number of bytes in use.
+    pub fn used(&self) -> usize {
+        self.used.load(Relaxed)
+    }
+
+    /// Returns the number of exchanges whose clients have stalled.
+    pub fn stalled(&self) -> usize {
+        self.accounts().iter().filter(|account| account.stalled_for().is_some()).count()
+    }
+
+    fn accounts(&self) -> Vec<Arc<Account>> {
+        lock(&self.accounts).values().filter_map(Weak::upgrade).collect()
+    }
+
+    fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.reserve).try_acquire_many_owned(bytes.try_into().ok()?).ok()
+    }
+
+    /// Returns whether there is room for `bytes`, or will be once some stalled clients have ended.
+    fn make_room(&self, bytes: usize, priority: Priority) -> bool {
+        let limit = if priority == Priority::Bulk { self.limit - self.limit / 8 } else { self.limit };
+        let excess = (self.used() + bytes).saturating_sub(limit);
+        excess == 0 || self.search.run(|| self.reclaim(excess))
+    }
+
+    /// Ends the clients that have held memory longest without progress. Returns whether that frees `excess` bytes.
+    fn reclaim(&self, excess: usize) -> bool {
+        let accounts = self.accounts();
+        let mut freed: usize = accounts.iter().filter(|it| it.is_ending()).map(|it| it.bytes()).sum();
+        // The surplus spares the next requests a search.
+        let wanted = if freed < excess { excess + self.limit / 64 } else { 0 };
+        for account in ranked(accounts, Account::hoards_for) {
+            if freed >= wanted {
+                break;
+            }
+            freed += account.bytes();
+            account.end(Limit::Memory);
+        }
+        freed >= excess
+    }
+
+    fn sweep(&self) {
+        self.accounts().iter().for_each(|account| account.sweep());
+        self.make_room(0, Priority::Small);
+        self.refusals.log();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::body::Bytes;
+
+    use super::super::stream::Direction;
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    fn exchange(budget: &Arc<Budget>) -> Arc<Exchange> {
+        Account::for_connection(budget, true).begin(None)
+    }
+
+    /// Returns an exchange that costs 1 MiB, and the chunk that its client does not read.
+    fn unread(budget: &Arc<Budget>) -> (Arc<Exchange>, Bytes) {
+        let exchange = exchange(budget);
+        let chunk = Flow::new(&exchange, Direction::ToClient, MIB).send(vec![0; SMALL_BYTES].into());
+        (exchange, chunk)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stalled_client_stays_until_another_needs_its_memory() {
+        let budget = Budget::start(8 * MIB);
+        let mut clients = Vec::new();
+        for _ in 0..6 {
+            clients.push(unread(&budget));
+            sleep(STALL / 10).await;
+        }
+        assert!(exchange(&budget).require(MIB, Priority::Bulk).is_none(), "none has stalled yet");
+        assert!(exchange(&budget).require(MIB, Priority::Small).is_some());
+        sleep(STALL * 3_600).await;
+        assert_eq!(budget.stalled(), 6);
+
+        assert!(exchange(&budget).require(MIB, Priority::Bulk).is_some());
+        let ended: Vec<_> = clients.iter().map(|(exchange, _)| exchange.account.is_ending()).collect();
+        assert_eq!(ended, [true, false, false, false, false, false]);
+        drop(clients);
+        assert_eq!((budget.used(), budget.accounts().len()), (0, 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn streams_that_stall_after_their_admission_are_ended_down_to_the_limit() {
+        let budget = Budget::start(8 * MIB);
+        let mut clients: Vec<_> = (0..20).map(|_| unread(&budget)).collect();
+        assert!(exchange(&budget).require(MIB, Priority::Regular).is_some());
+        sleep(STALL + SWEEP_INTERVAL * 2).await;
+        clients.retain(|(exchange, _)| !exchange.account.is_ending());
+        assert_eq!(clients.len(), 7);
+    }
+}
