@@ -3,6 +3,7 @@
 import os
 import sys
 import time
+from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 from django.conf import settings
@@ -29,11 +30,18 @@ urlpatterns = [path("sleep/<int:seconds>", page)]
 application = get_wsgi_application()
 
 
-def get(addr, host, seconds):
-    request = Request(f"http://{addr}/sleep/{seconds}", headers={"Host": host, "X-Forwarded-Proto": "https"})
-    return urlopen(request).read()
+def get(addr, host, seconds, prefix=""):
+    headers = {"Host": host, "X-Forwarded-Proto": "https", "SCRIPT_NAME": prefix}
+    try:
+        return urlopen(Request(f"http://{addr}{prefix}/sleep/{seconds}", headers=headers)).read()
+    except HTTPError as error:
+        if not prefix:
+            raise
+        return error.code
 
 
 if __name__ == "__main__":
     first, second = sys.argv[1:]
     assert get(first, "shop.example.test", 10) == get(second, "Shop.example.test:443", 0)
+    # gunicorn would remove the prefix from the path.
+    assert get(first, "shop.example.test", 0, prefix="/x") == 404

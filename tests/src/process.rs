@@ -177,23 +177,17 @@ impl Process {
 
     /// Memory that it holds now, in bytes.
     pub fn memory_bytes(&self) -> u64 {
-        self.status_bytes("VmRSS:")
+        status_bytes(self.id(), "VmRSS:")
     }
 
     /// The most that it has held, in bytes.
     pub fn peak_bytes(&self) -> u64 {
-        self.status_bytes("VmHWM:")
+        status_bytes(self.id(), "VmHWM:")
     }
 
     /// The part of it that is no file's: heap and stacks.
     pub fn anonymous_bytes(&self) -> u64 {
-        self.status_bytes("RssAnon:")
-    }
-
-    fn status_bytes(&self, name: &str) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.id())).unwrap_or_default();
-        let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
-        line.trim().trim_end_matches(" kB").parse::<u64>().unwrap_or(0) * 1024
+        status_bytes(self.id(), "RssAnon:")
     }
 
     fn end(&mut self) {
@@ -241,4 +235,11 @@ impl Drop for Process {
         }
         self.end();
     }
+}
+
+/// Returns one of the sizes in a process's `/proc/ID/status`, in bytes.
+pub(crate) fn status_bytes(id: u32, name: &str) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{id}/status")).unwrap_or_default();
+    let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
+    line.trim().trim_end_matches(" kB").parse::<u64>().unwrap_or(0) * 1024
 }

@@ -1,5 +1,7 @@
 //! Sidecars that run the application `sidecar/app.py`, and the calls that it has logged.
 
+pub mod crowd;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;

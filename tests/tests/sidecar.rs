@@ -2,10 +2,11 @@
 //!
 //! `guarantees` and `streams` test each guarantee of docs/build/sidecar.md. The deep suite `system` runs each again without its
 //! rule. `applications` runs the servers in `tests/applications/`, whose dependencies `make applications` installs.
-//! `transparency` generates exchanges, and compares them with and without sidecars.
+//! `transparency` generates exchanges, and compares them with and without sidecars. `crowds` tries to exhaust them.
 
 mod applications;
 mod cluster;
+mod crowds;
 mod guarantees;
 mod healing;
 mod mistakes;

@@ -2,6 +2,7 @@
 //!
 //! Both proxies pass the same requests to the same kind of backend, an nginx that returns a fixed body.
 
+mod crowd;
 mod streams;
 
 use std::time::Duration;
@@ -37,6 +38,7 @@ const BODY: &str = "hello!";
 pub async fn run(size: Size, figures: &mut Figures) {
     hop(size, figures).await;
     streams::run(size, figures).await;
+    tokio::task::block_in_place(|| crowd::run(size, figures));
     app_kill(size, figures).await;
 }
 

@@ -18,7 +18,7 @@ import threading
 import time
 from contextlib import suppress
 from http.client import HTTPConnection
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler, HTTPServer, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import unquote
 
@@ -234,5 +234,8 @@ if "METASRV_REGION" in os.environ:
 if knobs().get("has_daemon"):
     daemon = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(100)"], start_new_session=True)
     log(next(SERIALS), hook="daemon", body=daemon.pid)
-ThreadingHTTPServer.request_queue_size = 128
-ThreadingHTTPServer(("127.0.0.1", int(os.environ["PORT"])), Handler).serve_forever()
+Server = ThreadingHTTPServer
+if knobs().get("one_thread"):
+    Server, Handler.protocol_version = HTTPServer, "HTTP/1.0"
+Server.request_queue_size = 128
+Server(("127.0.0.1", int(os.environ["PORT"])), Handler).serve_forever()

@@ -25,6 +25,7 @@ guarantees! {
     a_slow_close_precedes_the_next_open: "--without SlowStopIsReported", "--without CloseIsBeforeReport";
     one_application_runs_while_its_sidecar_owns: "--without ChildHoldsGuard";
     a_move_waits_for_the_handler_of_a_cancelled_request: "--without CancelledCallHoldsGuard";
+    a_paused_download_kills_no_server_with_one_thread: "--without StalledClientsEndFirst";
 }
 
 impl Site {
@@ -158,6 +159,43 @@ async fn a_move_waits_for_the_handler_of_a_cancelled_request(without: &str) -> V
     waited
 }
 
+async fn a_paused_download_kills_no_server_with_one_thread(without: &str) -> Verdict {
+    let mut site = Site::start("5s", without).await;
+    site.apps.set(json!({ "one_thread": true }));
+    let (mut first, second) =
+        site.pair(&format!("{ONE_REGION} --call-timeout 6s --hang-timeout 2s"), 1).await;
+    // The download ends early if another request waits, and otherwise instead of the application.
+    for (sidecar, has_neighbour) in [(&second.addr, true), (&first.addr, false)] {
+        let mut download = send_head(sidecar, "GET /keys/a/endless", "").await.unwrap();
+        read_head(&mut download).await.unwrap();
+        if has_neighbour {
+            let reply = get(sidecar, "/keys/b").await;
+            require(reply.as_ref().is_ok_and(|it| it.status == 200), || format!("{reply:?}"))?;
+        }
+        let calls = || site.apps.calls("request");
+        eventually(LONG, "the handler has ended", async || {
+            calls().iter().all(|it| it.has_ended).then_some(()).ok_or(format!("{:?}", calls()))
+        })
+        .await;
+        assert_eq!(get(sidecar, "/keys/b").await.unwrap().status, 200);
+    }
+    // An upload that trickles is never silent.
+    let mut upload =
+        send_head(&second.addr, "PUT /keys/a/upload", "content-length: 5000000\r\n").await.unwrap();
+    let trickle = async {
+        while upload.write_all(b"x").await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        std::future::pending().await
+    };
+    let neighbour = async {
+        site.apps.call("upload", LONG, |_| true).await.unwrap();
+        get(&first.addr, "/keys/b").await
+    };
+    assert_eq!(tokio::select! { reply = neighbour => reply, never = trickle => never }.unwrap().status, 200);
+    require(first.process.is_running(), || first.process.log())
+}
+
 /// Increments a counter in memory for each of several keys, and checks that each has reached `value`.
 async fn count(sidecar: &Sidecar, value: &mut u64, after: &str) -> Verdict {
     *value += 1;
@@ -225,13 +263,16 @@ async fn streams_are_load_and_beyond_their_limit_get_503() {
     let sidecar = site.apps.start(ONE_REGION).await;
     site.cluster.all_writable(1, LONG).await;
     let mut sockets = Vec::new();
-    for _ in 0..64 {
-        sockets.push(join(&sidecar, "lobby").await.0);
+    // Of 64 slots, one key gets 56, and new connections 61.
+    for (key, count) in [("lobby", 56), ("other", 5)] {
+        for _ in 0..count {
+            sockets.push(join(&sidecar, key).await.0);
+        }
+        let refusal = WebSocket::connect(&sidecar.addr, &format!("/keys/{key}/socket")).await.err().unwrap();
+        assert!(refusal.starts_with("HTTP/1.1 503"), "{refusal}");
     }
-    let refusal = WebSocket::connect(&sidecar.addr, "/keys/lobby/socket").await.err().unwrap();
-    assert!(refusal.starts_with("HTTP/1.1 503"), "{refusal}");
     let reply = get(&sidecar.addr, "/keys/a/endless").await.unwrap();
-    assert!(reply.status == 503 && reply.body.contains("64 streams are open"), "{reply}");
+    assert!(reply.status == 503 && reply.body.contains("61 streams are open"), "{reply}");
     assert_eq!(get(&sidecar.addr, "/keys/a").await.unwrap().status, 200);
     site.shows("top", "lobby").await;
 

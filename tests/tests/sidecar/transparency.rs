@@ -1,7 +1,8 @@
-//! A property test of two laws. Each random exchange runs directly, through its owner's sidecar, and through another.
+//! A property test of three laws. Each random exchange runs directly, through its owner's sidecar, and through another.
 //!
 //! 1. **Transparent.** Both ends see the same on all three paths, except for the differences that the manual lists.
 //! 2. **Honest.** A message that was cut never looks complete, and 503 means that the request had no effect.
+//! 3. **Isolated.** The first law also holds beside clients that stall, idle, or overload one key.
 //!
 //! The sidecars are real processes, because many faults lie in the way a socket ends. The client and the applications
 //! are tasks of this process. `SEED=N` repeats the exchanges of a run, and `METASRV_BIN_DIR` selects another version.
@@ -23,7 +24,8 @@ use metasrv_tests::cluster::Cluster;
 use metasrv_tests::http::get;
 use metasrv_tests::ports::free_port;
 use metasrv_tests::secured::Secured;
-use metasrv_tests::sidecar::{Apps, Sidecar, public_addr};
+use metasrv_tests::sidecar::crowd::{Crowd, Node};
+use metasrv_tests::sidecar::{Apps, public_addr};
 use metasrv_tests::wait::eventually;
 use metasrv_tests::{metactl, skip};
 use rustix::process::Signal;
@@ -59,24 +61,12 @@ impl Metasrv {
     }
 }
 
-struct Node {
-    sidecar: Sidecar,
-    /// The address of `/metrics`.
-    status: String,
-}
-
-impl Node {
-    fn descriptors(&self) -> usize {
-        std::fs::read_dir(format!("/proc/{}/fd", self.sidecar.process.id())).unwrap().count()
-    }
-
-    /// Resets the connections from the other sidecar.
-    fn lose_connections(&self) -> Result<(), String> {
-        let ss = std::process::Command::new("ss")
-            .args(["-HKt", "state", "established", "dst", &self.sidecar.addr])
-            .output();
-        ss.map(drop).map_err(|error| format!("ss: {error}. Install iproute2"))
-    }
+/// Resets a sidecar's connections from the other one.
+fn lose_connections(node: &Node) {
+    let ss = std::process::Command::new("ss")
+        .args(["-HKt", "state", "established", "dst", &node.sidecar.addr])
+        .output();
+    ss.expect("install iproute2");
 }
 
 /// An exchange in progress on the three paths.
@@ -134,7 +124,7 @@ impl Site {
             let sidecar = apps.spawn_command(&flags, &["sleep", "3600"]);
             sidecar.process.wait_for_log("started the application").await;
             _applications.spawn(runs.clone().serve(TcpListener::bind(("127.0.0.1", port)).await.unwrap()));
-            nodes.push(Node { sidecar: sidecar.joined().await, status });
+            nodes.push(Node { sidecar: sidecar.joined().await, public: addr.clone(), status });
             addrs.extend(addrs.is_empty().then(|| format!("127.0.0.1:{port}")).into_iter().chain([addr]));
             metasrv.run("wait --for healthy --keyspace app --timeout 25s").await;
             metasrv.run("balance off").await;
@@ -239,6 +229,32 @@ impl Site {
         trials
     }
 
+    /// Runs exchanges beside clients that hold half of the memory for bodies, and the slots that one key can get.
+    async fn run_beside_crowd(&self, count: usize, generator: &mut Generator) {
+        let idle: Vec<_> = self.nodes.iter().map(|node| Crowd::Idles.gather(&node.public, 300)).collect();
+        let kinds = [
+            (Timing::StopsReading, 15),
+            (Timing::Waits(Step::Request), 15),
+            (Timing::Waits(Step::Head), 400),
+        ];
+        let mut trials = Vec::new();
+        generator.is_greedy = true;
+        for timing in kinds.into_iter().flat_map(|(timing, count)| std::iter::repeat_n(timing, count)) {
+            let protocol =
+                if timing == Timing::Waits(Step::Head) { Protocol::Http11 } else { generator.protocol() };
+            trials.push(self.begin("busy", generator.exchange(protocol, timing), 4 * LONG));
+        }
+        generator.is_greedy = false;
+        eventually(LONG, "the owner refuses the crowd's excess", async || {
+            let refusals = self.nodes[0].metric(r#"refusals_total{limit="requests"}"#).await;
+            (refusals > 0).then_some(()).ok_or("no refusal".to_owned())
+        })
+        .await;
+        self.run_exchanges(count, generator, false).await;
+        drop(idle);
+        self.finish(trials, [Some(Disturbance::Crowd); 3]).await;
+    }
+
     /// Pauses the owner, while clients call it and give up.
     async fn stall(&self, generator: &mut Generator) {
         let (mut trials, owner) = (self.begin_waiting(generator).await, &self.nodes[0].sidecar.process);
@@ -260,18 +276,18 @@ impl Site {
 
     async fn lose_connections(&self, generator: &mut Generator) {
         let trials = self.begin_waiting(generator).await;
-        self.nodes[0].lose_connections().unwrap();
+        lose_connections(&self.nodes[0]);
         self.finish(trials, [None, None, Some(Disturbance::LostConnection)]).await;
     }
 
     /// Checks that the sidecars have released everything. They began with these numbers of descriptors.
     async fn check_released(&mut self, descriptors: Vec<usize>) {
         self.clients.clear();
-        self.nodes.iter().for_each(|node| node.lose_connections().unwrap());
+        self.nodes.iter().for_each(lose_connections);
         for (node, before) in self.nodes.iter().zip(descriptors) {
             eventually(LONG, "the sidecar holds nothing", async || {
                 let metrics = get(&node.status, "/metrics").await?.body;
-                let is_idle = ["requests", "streams"]
+                let is_idle = ["requests", "streams", "buffered_bytes"]
                     .iter()
                     .all(|it| metrics.contains(&format!("\ndatanode_shard_{it} 0\n")));
                 match node.descriptors() {
@@ -306,6 +322,7 @@ async fn laws_hold(is_app_http2: bool, has_tls: bool, seed: u64, rounds: usize, 
         let bystanders = site.open_bystanders(&other, generator).await;
         site.run_exchanges(count / 2, generator, false).await;
         site.stall(generator).await;
+        site.run_beside_crowd(200, generator).await;
         for to in [1, 0] {
             site.migrate(&region, to, generator).await;
         }

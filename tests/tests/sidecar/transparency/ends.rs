@@ -293,8 +293,10 @@ async fn converse(run: &Run, send: impl Future, receive: impl Future) -> bool {
 }
 
 async fn pause_reader(run: &Run) {
-    if run.exchange.timing == Timing::SlowReader {
-        sleep(PAUSE).await;
+    match run.exchange.timing {
+        Timing::SlowReader => sleep(PAUSE).await,
+        Timing::StopsReading => run.released().await,
+        _ => {}
     }
 }
 

@@ -50,6 +50,8 @@ pub enum Timing {
     Pause(Step),
     /// The client pauses before it reads the response's body.
     SlowReader,
+    /// The client reads the response's body only after the test has released it.
+    StopsReading,
     ClientLeaves(Step),
     AppLeaves(Step),
     /// The sender waits until the test has caused an event.
@@ -140,6 +142,8 @@ impl Exchange {
 
 pub struct Generator {
     pub random: StdRng,
+    /// Whether each upload that waits is large.
+    pub is_greedy: bool,
     /// The bytes from which bodies are cut.
     noise: Bytes,
     is_app_http2: bool,
@@ -152,7 +156,7 @@ impl Generator {
         let (mut random, mut noise) = (StdRng::seed_from_u64(seed), vec![0; 65_521]);
         random.fill_bytes(&mut noise);
         let (noise, &Manual { max_headers, max_head_bytes, .. }) = (noise.repeat(200).into(), manual);
-        Generator { random, noise, is_app_http2, max_headers, max_head_bytes }
+        Generator { random, is_greedy: false, noise, is_app_http2, max_headers, max_head_bytes }
     }
 
     fn pick<T: Copy>(&mut self, values: &[T]) -> T {
@@ -242,7 +246,12 @@ impl Generator {
             Protocol::Grpc => &[Framing::Chunks],
             _ => &[Framing::Length, Framing::Chunks],
         };
-        let mut request = self.message(framings, if timing == Timing::Early { 25 } else { 1 });
+        let large = match timing {
+            Timing::Early => 25,
+            Timing::Waits(Step::Request) if self.is_greedy => 100,
+            _ => 1,
+        };
+        let mut request = self.message(framings, large);
         let optional = [
             ("x-forwarded-for", "203.0.113.7"),
             ("x-forwarded-host", "shop.example"),
@@ -280,6 +289,7 @@ impl Generator {
         let large = match timing {
             Timing::Early => 0,
             Timing::SlowReader => 15,
+            Timing::StopsReading => 100,
             _ => 1,
         };
         let mut response = self.message(framings, large);

@@ -21,6 +21,8 @@ pub struct Observed {
 pub enum Disturbance {
     Move,
     LostConnection,
+    /// The exchange is part of a crowd, whose excess is refused or ended.
+    Crowd,
 }
 
 pub struct Case<'a> {
@@ -88,7 +90,11 @@ impl Case<'_> {
     fn is_honest(&self) -> Verdict {
         let (Observed { deliveries, request, response, .. }, exchange) = (self.proxied, self.exchange);
         require(*deliveries <= 1, || "the request was repeated".to_owned())?;
-        require(*deliveries == 0 || !self.is_own("503", "14"), || "503 after a delivery".to_owned())?;
+        let is_refused_stream =
+            self.disturbance == Some(Disturbance::Crowd) && ["GET", "OPTIONS"].contains(&exchange.method);
+        require(*deliveries == 0 || is_refused_stream || !self.is_own("503", "14"), || {
+            "503 after a delivery".to_owned()
+        })?;
         let check = |what: &str, seen: &Seen, sent: &Message, seems_complete: bool| {
             let (seen, sent) = (seen.body.concat(), sent.parts.concat());
             require(sent.starts_with(&seen), || format!("the body of the {what} has changed"))?;
