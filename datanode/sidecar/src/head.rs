@@ -9,7 +9,7 @@ use axum::http::uri::PathAndQuery;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use datanode::internal::{check_head, headers};
 
-use crate::key::{is_reserved, rewrites_path};
+use crate::key::{KeySource, is_alias, is_reserved, rewrites_path};
 use crate::refusal::Refusal;
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -19,9 +19,9 @@ pub(crate) fn remove_reserved(headers: &mut HeaderMap) {
     remove_if(headers, is_reserved);
 }
 
-/// Removes the fields with which a client could pose as a sidecar, or change the path that the application sees.
-pub(crate) fn remove_forged(fields: &mut HeaderMap) {
-    remove_if(fields, |name| is_reserved(name) || rewrites_path(name));
+/// Removes the fields with which a client could pose as a sidecar, or show the application another path or key.
+pub(crate) fn remove_forged(headers: &mut HeaderMap, keys: &[KeySource]) {
+    remove_if(headers, |name| is_reserved(name) || rewrites_path(name) || is_alias(keys, name));
 }
 
 fn remove_if(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> bool) {

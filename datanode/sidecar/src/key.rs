@@ -65,12 +65,6 @@ impl KeySource {
         let lines = |name: &HeaderName| headers.get_all(name).into_iter().map(HeaderValue::as_bytes);
         let (key, is_secret) = match &self.0 {
             Source::Header(name) => {
-                let differs = |(other, value): &(&HeaderName, &HeaderValue)| {
-                    is_alias(name, other) && headers.get(name) != Some(value)
-                };
-                if let Some((alias, _)) = headers.iter().find(differs) {
-                    return Err(format!("the header {alias} could be taken for the key {name}"));
-                }
                 let values = lines(name).map(String::from_utf8_lossy);
                 (only(values, name.as_str())?, [AUTHORIZATION, PROXY_AUTHORIZATION].contains(name))
             }
@@ -102,11 +96,16 @@ pub(crate) fn rewrites_path(name: &HeaderName) -> bool {
     matches!(name.as_str(), "script_name" | "path_info")
 }
 
-/// Returns whether two different names are the same for a server in the tradition of CGI.
-fn is_alias(name: &HeaderName, other: &HeaderName) -> bool {
+/// Returns whether a server in the tradition of CGI would take another header for one that has the key.
+pub(crate) fn is_alias(sources: &[KeySource], name: &HeaderName) -> bool {
     let is_same = |(a, b): (u8, u8)| a == b || (a.is_ascii_punctuation() && b.is_ascii_punctuation());
-    let [name, other] = [name, other].map(HeaderName::as_str);
-    name.len() == other.len() && name != other && name.bytes().zip(other.bytes()).all(is_same)
+    let name = name.as_str();
+    let mut keys = sources.iter().filter_map(|source| match &source.0 {
+        Source::Header(key) => Some(key.as_str()),
+        _ => None,
+    });
+    keys.clone().any(|key| key.len() == name.len() && key.bytes().zip(name.bytes()).all(is_same))
+        && keys.all(|key| key != name)
 }
 
 /// Returns the key in the first source that has one. Fails if that source has two different values.
@@ -167,10 +166,17 @@ mod tests {
         assert!(key("query:room", "/?room=a&room=b", &[]).is_err());
         assert!(key("query:room", "/?room=&room=b", &[]).is_err());
         assert!(key("header:room", "/", &[("room", "a"), ("room", "b")]).is_err());
-        assert!(key("header:x-room", "/", &[("x_room", "a")]).is_err());
-        assert!(key("header:x-room", "/", &[("x-room", "a"), ("x.room", "b")]).is_err());
-        assert!(key("header:x-room", "/", &[("x-room", "a"), ("x_room", "a"), ("xxroom", "b")]).is_ok());
         assert!(key("cookie:id", "/", &[("cookie", "id=a"), ("cookie", "x=1; id=b")]).is_err());
+    }
+
+    #[test]
+    fn an_alias_differs_only_in_its_punctuation_and_is_no_source() {
+        let sources = ["header:x-room", "header:x.room"].map(|text| KeySource::parse(text).unwrap());
+        let names = ["x_room", "x-room", "x.room", "xxroom", "x_rooms"];
+        assert_eq!(
+            names.map(|name| is_alias(&sources, &HeaderName::from_static(name))),
+            [true, false, false, false, false]
+        );
     }
 
     #[test]

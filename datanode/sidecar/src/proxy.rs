@@ -326,7 +326,7 @@ impl Proxy {
 
     fn rewrite_headers(&self, parts: &mut Parts, port: Port, is_forwarded: bool, is_grpc: bool) {
         if self.host.config.has(Rule::HeadersAreRemoved) {
-            remove_forged(&mut parts.headers);
+            remove_forged(&mut parts.headers, &self.host.config.keys);
         }
         if port == Port::Public {
             append_client(parts);
@@ -349,7 +349,7 @@ impl Proxy {
         let mut source = Source::new(body, Version::HTTP_11);
         source.charge_to(claimant.exchange.charge());
         if config.has(Rule::HeadersAreRemoved) {
-            source.on_trailers(remove_forged);
+            source.on_trailers(|trailers| remove_forged(trailers, &[]));
         }
         Upload::new(source, reads_ahead, config.call_timeout).await
     }

@@ -119,7 +119,7 @@ impl Site {
                 (free_port(), format!("127.0.0.1:{}", free_port()), public_addr());
             let http2 = if is_app_http2 { "--app-http2" } else { "" };
             let flags = format!(
-                "--keyspace app --regions 2 --route /keys/{{key}} --no-hooks --app-port {port} --http-addr {status} {public} {http2}"
+                "--keyspace app --regions 2 --route /keys/{{key}} --key header:x-room --no-hooks --app-port {port} --http-addr {status} {public} {http2}"
             );
             let sidecar = apps.spawn_command(&flags, &["sleep", "3600"]);
             sidecar.process.wait_for_log("started the application").await;
@@ -162,7 +162,9 @@ impl Site {
             let (target, request) = (run.target.clone(), run.request.lock().unwrap().clone());
             paths.push(Observed { target, deliveries, request, response: response.unwrap_or_default() });
         }
-        assert_eq!(verdicts[0], Ok(()), "the test is broken: {exchange:?} {:?}", paths[0]);
+        // A sidecar that hangs can delay the release of a direct exchange beyond its limit.
+        let earlier = || self.violations.lock().unwrap().keys().cloned().collect::<Vec<_>>();
+        assert_eq!(verdicts[0], Ok(()), "directly: {exchange:?} {:?}\nafter {:#?}", paths[0], earlier());
         for (path, verdict) in verdicts.into_iter().enumerate().skip(1) {
             let (manual, direct, proxied, disturbance) =
                 (&self.manual, &paths[0], &paths[path], disturbed[path]);

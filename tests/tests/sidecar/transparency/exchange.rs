@@ -260,6 +260,7 @@ impl Generator {
             ("via", "1.1 ingress"),
             ("max-forwards", "0"),
             ("script_name", "/keys"),
+            ("x_room", "other"),
             ("cookie", "a=1"),
             ("cookie", "b=2"),
         ];

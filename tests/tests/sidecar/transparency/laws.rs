@@ -137,7 +137,8 @@ impl Case<'_> {
             let (manual, [sent, got]) = (self.manual, [direct, proxied].map(|it| joined(it, name, "\n")));
             let is_extended =
                 got.as_ref().is_some_and(|got| got.starts_with(sent.as_deref().unwrap_or_default()));
-            let is_reserved = name.starts_with("metasrv") || name == "script_name";
+            let is_reserved =
+                name.starts_with("metasrv") || ["script_name", "x_room"].contains(&name.as_str());
             let is_explained = match name.as_str() {
                 _ if is_reserved && sent.is_some() => {
                     // An epoch is a number, and this test has few of them.
