@@ -5,7 +5,6 @@ use metasrv_tests::http::{Client, get};
 use metasrv_tests::metactl;
 use metasrv_tests::ports::free_port;
 use metasrv_tests::sidecar::{Apps, seconds};
-use metasrv_tests::wait::eventually;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 
@@ -109,7 +108,7 @@ async fn keys_arrive_unchanged_and_requests_have_limits() {
     }
     assert_eq!(site.apps.calls("request").iter().filter(|call| call.body == "/keys/a/nest").count(), 9);
 
-    // Requests whose bodies never arrive fill the sidecar, without a thread of the application for each.
+    // Requests whose bodies never arrive take no slot, and no thread of the application.
     let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum;
     let limit = rustix::process::Rlimit { current: files, maximum: files };
     rustix::process::setrlimit(rustix::process::Resource::Nofile, limit).unwrap();
@@ -118,19 +117,9 @@ async fn keys_arrive_unchanged_and_requests_have_limits() {
         socket.write_all(b"PUT /keys/a HTTP/1.1\r\nhost: a\r\ncontent-length: 1\r\n\r\n").await.unwrap();
         socket
     };
-    let mut waiting = join_all((0..64).map(begin)).await;
-    let responds_with = async |status| {
-        let reply = get(&second.addr, "/keys/a").await.unwrap();
-        if reply.status == status { Ok(reply.body) } else { Err(reply) }
-    };
-    let refusal = loop {
-        match responds_with(503).await {
-            Ok(refusal) => break refusal,
-            Err(_) => waiting.extend(join_all((0..64).map(begin)).await),
-        }
-        assert!(waiting.len() < 2_000, "the sidecar admits every request");
-    };
-    assert!(waiting.len() >= 1_024 && refusal.contains("1024 requests"), "{}: {refusal}", waiting.len());
-    drop(waiting);
-    eventually(LONG, "the sidecar serves again", async || responds_with(200).await).await;
+    let mut waiting = Vec::new();
+    while waiting.len() < 1_100 {
+        waiting.extend(join_all((0..64).map(begin)).await);
+        assert_eq!(get(&second.addr, "/keys/a").await.unwrap().status, 200, "beside {}", waiting.len());
+    }
 }
