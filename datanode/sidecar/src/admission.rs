@@ -101,15 +101,25 @@ impl Admission {
         self.streams.try_take(&claim.claimant.exchange.account, || self.groups(claim)).ok().map(Arc::new)
     }
 
-    /// Charges for memory without which a request cannot go on.
-    pub fn require(&self, claimant: &Claimant, bytes: usize) -> Result<Required, Error> {
+    /// Charges for memory without which a request cannot go on, if there is any. A regular client may wait for it.
+    pub async fn require(
+        &self,
+        claimant: &Claimant,
+        bytes: Option<usize>,
+    ) -> Result<Option<Required>, Error> {
+        let Some(bytes) = bytes else { return Ok(None) };
         let priority = match claimant.is_newcomer {
             true if bytes > EXCHANGE_BYTES => Priority::Bulk,
             true => Priority::Small,
             false => Priority::Regular,
         };
-        let charge = claimant.exchange.require(bytes, priority);
-        charge.ok_or_else(|| {
+        let charge = match claimant.exchange.require(bytes, priority) {
+            None if priority == Priority::Regular => {
+                Box::pin(claimant.exchange.wait_for_reserve(bytes)).await
+            }
+            charge => charge,
+        };
+        charge.map(Some).ok_or_else(|| {
             let cause = "the memory for bodies is used up";
             self.budget.refusals.count(Limit::Memory, cause);
             overloaded(cause)
@@ -117,9 +127,9 @@ impl Admission {
     }
 
     /// Charges for a large head in HTTP/2. The account of an HTTP/1 connection already has it.
-    pub fn charge_head(&self, claimant: &Claimant, parts: &Parts) -> Result<Option<Required>, Error> {
+    pub async fn charge_head(&self, claimant: &Claimant, parts: &Parts) -> Result<Option<Required>, Error> {
         let target = parts.uri.path_and_query().map_or("", PathAndQuery::as_str);
         let bytes = if parts.version == Version::HTTP_2 { head_bytes(target, &parts.headers) } else { 0 };
-        (bytes > SMALL_BYTES).then(|| self.require(claimant, 2 * bytes)).transpose()
+        self.require(claimant, (bytes > SMALL_BYTES).then_some(2 * bytes)).await
     }
 }

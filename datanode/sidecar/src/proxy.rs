@@ -239,16 +239,15 @@ impl Proxy {
         self.rewrite_headers(&mut parts, port, is_forwarded, is_grpc);
         let _in_progress = self.relay.forwarder.track_request();
         // A client that sends slowly holds memory, but no slot yet.
-        let (length, head) = (body.size_hint().exact(), admission.charge_head(&claimant, &parts)?);
+        let (length, head) = (body.size_hint().exact(), admission.charge_head(&claimant, &parts).await?);
         let has_body = !body.is_end_stream() || parts.version == Version::HTTP_2;
-        let arrival = has_body.then(|| admission.require(&claimant, EXCHANGE_BYTES)).transpose()?;
+        let arrival = admission.require(&claimant, has_body.then_some(EXCHANGE_BYTES)).await?;
         let upload = self.read_upload(body, &claimant).await?;
         let is_backlog_charged = !upload.has_ended()
             && length.or(upload.kept_bytes().map(|it| it as u64)).is_some_and(|it| it > SMALL_BYTES as u64);
         drop(arrival);
-        let backlog = is_backlog_charged
-            .then(|| admission.require(&claimant, backlog(parts.version == Version::HTTP_2)));
-        let _charges = [head, backlog.transpose()?];
+        let backlog = is_backlog_charged.then(|| backlog(parts.version == Version::HTTP_2));
+        let _charges = [head, admission.require(&claimant, backlog).await?];
         let claim = Claim { claimant: &claimant, key: key.as_deref(), path: parts.uri.path() };
         let wants_events =
             || headers::members(&parts.headers, ACCEPT).any(|it| it.starts_with("text/event-stream"));
@@ -313,7 +312,7 @@ impl Proxy {
                 None if can_refuse && is_stream => Some(admission.stream_slot(claim).await?),
                 slot => slot.or_else(|| admission.spare_stream_slot(claim)),
             };
-            let charge = can_refuse.then(|| admission.require(claim.claimant, backlog)).transpose()?;
+            let charge = admission.require(claim.claimant, can_refuse.then_some(backlog)).await?;
             // A stream of unknown length may be quiet, and is charged only while it waits.
             let charge = charge.filter(|_| length.is_some());
             backlog = if charge.is_some() || is_small { 0 } else { backlog };
@@ -348,6 +347,9 @@ impl Proxy {
         // The port has already applied the rules of HTTP/2.
         let mut source = Source::new(body, Version::HTTP_11);
         source.charge_to(claimant.exchange.charge());
+        if !claimant.is_newcomer && !is_forwarded {
+            source.keep_repeatable();
+        }
         if config.has(Rule::HeadersAreRemoved) {
             source.on_trailers(|trailers| remove_forged(trailers, &[]));
         }

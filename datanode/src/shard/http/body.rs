@@ -76,6 +76,11 @@ impl Source {
         }
     }
 
+    /// Keeps a modest body even if the budget is low, so that it can be sent again after a refusal.
+    pub fn keep_repeatable(&mut self) {
+        self.kept.iter_mut().for_each(|kept| kept.is_regular = true);
+    }
+
     /// Records in the exchange's account while its client sends too little.
     pub(super) fn watch_sender(&mut self, exchange: Arc<Exchange>) {
         self.sender = Some(Sender::new(exchange));

@@ -82,6 +82,8 @@ pub struct Budget {
     used: AtomicUsize,
     /// The bytes that are certain for [`Priority::Regular`].
     reserve: Arc<Semaphore>,
+    /// The bytes that keep requests of [`Priority::Regular`] repeatable while the budget allows no other buffers.
+    repeatable: Arc<Semaphore>,
     next_id: AtomicUsize,
     accounts: Mutex<HashMap<usize, Weak<Account>>>,
     search: Search,
@@ -93,8 +95,9 @@ impl Budget {
     /// Creates a budget, and spawns the task that enforces it.
     pub fn start(limit: usize) -> Arc<Budget> {
         let (used, next_id, accounts, search, refusals) = Default::default();
-        let reserve = Arc::new(Semaphore::new(limit / 8));
-        let budget = Arc::new(Budget { limit, used, reserve, next_id, accounts, search, refusals });
+        let [reserve, repeatable] = [limit / 8; 2].map(|bytes| Arc::new(Semaphore::new(bytes)));
+        let budget = Budget { limit, used, reserve, repeatable, next_id, accounts, search, refusals };
+        let budget = Arc::new(budget);
         let weak = Arc::downgrade(&budget);
         tokio::spawn(async move {
             while weak.upgrade().map(|budget| budget.sweep()).is_some() {
@@ -156,6 +159,7 @@ impl Budget {
 mod tests {
     use axum::body::Bytes;
 
+    use super::super::buffer::Buffer;
     use super::super::stream::Direction;
     use super::*;
 
@@ -190,6 +194,40 @@ mod tests {
         assert_eq!(ended, [true, false, false, false, false, false]);
         drop(clients);
         assert_eq!((budget.used(), budget.accounts().len()), (0, 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_regular_request_waits_for_the_reserve() {
+        let budget = Budget::start(8 * MIB);
+        let mut crowd = exchange(&budget).charge();
+        crowd.set(8 * MIB);
+        let (first, second) = (exchange(&budget).require(MIB, Priority::Regular), exchange(&budget));
+        assert!(first.is_some() && second.require(MIB, Priority::Regular).is_none());
+        assert!(second.wait_for_reserve(MIB).await.is_none());
+        let release = async {
+            sleep(STALL / 2).await;
+            drop(first);
+        };
+        assert!(tokio::join!(second.wait_for_reserve(MIB), release).0.is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn modest_uploads_of_regular_clients_stay_repeatable_in_a_full_budget() {
+        let budget = Budget::start(8 * MIB);
+        let mut crowd = exchange(&budget).charge();
+        crowd.set(8 * MIB);
+        let buffer = |is_regular, length| {
+            let charge = Some(exchange(&budget).charge());
+            let mut buffer = Buffer::default();
+            (buffer.charge, buffer.is_regular) = (charge, is_regular);
+            buffer.push(&vec![0; length]);
+            buffer
+        };
+        assert!(buffer(false, 100_000).is_full && buffer(true, 300_000).is_full);
+        let kept: Vec<_> = (0..5).map(|_| buffer(true, 256_000)).collect();
+        assert_eq!(kept.iter().map(|it| it.is_full).collect::<Vec<_>>(), [false, false, false, false, true]);
+        drop(kept);
+        assert!(!buffer(true, 256_000).is_full);
     }
 
     #[tokio::test(start_paused = true)]

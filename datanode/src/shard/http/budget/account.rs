@@ -6,7 +6,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use tokio::sync::{Notify, OwnedSemaphorePermit};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::super::connection::{HEAD_TIMEOUT, SILENT_TIMEOUT};
 use super::super::stream::Direction;
@@ -348,6 +348,18 @@ impl Exchange {
         charge.set(bytes);
         Some(Required { _charge: charge, _reserved: reserved })
     }
+
+    /// Waits for bytes of the reserve, after [`Exchange::require`] has failed for [`Priority::Regular`].
+    pub async fn wait_for_reserve(&self, bytes: usize) -> Option<Required> {
+        let acquired = Arc::clone(&self.account.budget.reserve).acquire_many_owned(bytes.try_into().ok()?);
+        // By then, the clients that have filled the budget have stalled, and can be ended.
+        let Ok(reserved) = timeout(STALL, acquired).await else {
+            return self.require(bytes, Priority::Regular);
+        };
+        let mut charge = self.charge();
+        charge.set(bytes);
+        Some(Required { _charge: charge, _reserved: reserved.ok() })
+    }
 }
 
 impl Drop for Exchange {
@@ -383,6 +395,11 @@ impl Charge {
     pub(in super::super) fn set_for_buffer(&mut self, bytes: usize) -> bool {
         self.set(bytes);
         self.account.budget.used() <= self.account.budget.limit / 2
+    }
+
+    /// Takes a block of the bytes that keep requests repeatable.
+    pub(in super::super) fn repeatable_block(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.account.budget.repeatable).try_acquire_many_owned(SMALL_BYTES as u32).ok()
     }
 
     /// Moves the bytes to a new charge.
@@ -437,7 +454,7 @@ impl Drop for Sender {
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::{sleep, timeout};
+    use tokio::time::sleep;
 
     use super::*;
 
