@@ -26,7 +26,7 @@ mod plan;
 mod sizes;
 mod view;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub use advice::{Advice, LeftAlone, Planned, Reason, SchedulingPause, Step, Trigger};
@@ -51,6 +51,7 @@ pub struct Sharding {
     progress: Progress,
     /// Whether the limits on migrations left a move out of the last plan.
     is_limited: bool,
+    quiet: BTreeMap<u64, SchedulingPause>,
 }
 
 impl Sharding {
@@ -62,6 +63,7 @@ impl Sharding {
             budget: Budget::default(),
             progress: Progress::default(),
             is_limited: false,
+            quiet: BTreeMap::new(),
         }
     }
 
@@ -88,6 +90,7 @@ impl Sharding {
         let still =
             view.still.or((now < learns_until).then_some(SchedulingPause::NewLeader { until: learns_until }));
         self.is_limited = false;
+        self.quiet.clear();
         if still.is_some() {
             return Advice { still, ..Advice::default() };
         }
@@ -101,8 +104,9 @@ impl Sharding {
         );
         let steps = plan.steps(Auto::On);
         let advised = plan.steps(Auto::Advise);
+        self.quiet = plan.quiet();
         let advice = Advice {
-            still: plan.quiet(),
+            still: self.quiet.values().next().copied().filter(|_| self.quiet.len() == view.keyspaces.len()),
             left_alone: plan.left_alone(),
             still_to_split: plan.still_to_split(),
             steps,
@@ -112,6 +116,13 @@ impl Sharding {
         (self.progress, self.is_limited) = (progress, is_limited);
         self.begin(&advice.steps, &charged, now);
         advice
+    }
+
+    /// Returns the pause of a keyspace whose storage had too little load in the last round. [`Advice::still`] has such a
+    /// pause only if all keyspaces do.
+    #[doc(hidden)]
+    pub fn quiet(&self, keyspace: u64) -> Option<SchedulingPause> {
+        self.quiet.get(&keyspace).copied()
     }
 
     /// Returns whether the limits on migrations left a move out of the last plan.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use metasrv_core::health_verdict::Contact;
 use metasrv_core::id::{NodeKey, RegionId, Role};
+use metasrv_core::pool::PoolKey;
 use metasrv_core::time::BootTime;
 use metasrv_leader::{ControlError, Leader, Reply, answer};
 use metasrv_proto::admin::{Advice, AdviseResponse, SampledKey};
@@ -70,9 +71,10 @@ impl HotKeyWatcher {
         let (leader, mailbox) = (Arc::clone(&cx.leader), Arc::clone(&cx.mailbox));
         self.searches.spawn(&cx.leader, async move {
             // The sharding planner also counts a region as hot above half of the mean.
-            let least = (mean_datanode_load(&leader, now) / 2).max(MIN_EVENT_LOAD);
+            let means = mean_datanode_loads(&leader, now);
+            let mean = |key: &NodeKey| means.get(&leader.nodes().get(key)?.pool(key)).copied();
             let mut regions = leader.nodes().hot_regions(None, |_| true, MAX_QUERIED_REGIONS);
-            regions.retain(|hot| hot.rates.total() >= least);
+            regions.retain(|hot| hot.rates.total() >= (mean(&hot.node).unwrap_or(0) / 2).max(MIN_EVENT_LOAD));
             leader.nodes().add_hot_keys(&mailbox, &mut regions).await;
             let dominant = regions.into_iter().filter_map(|hot| {
                 let sampled = hot.hot_key.filter(|key| key.percent > UNSPLITTABLE_PERCENT)?;
@@ -126,16 +128,17 @@ impl HotKeyWatcher {
     }
 }
 
-/// Returns the mean reads and writes per second of the datanodes that send heartbeats.
-fn mean_datanode_load(leader: &Leader, now: BootTime) -> u64 {
-    let (mut sum, mut count) = (0_u64, 0_u64);
+/// Returns the mean reads and writes per second of the datanodes that send heartbeats, for each pool.
+fn mean_datanode_loads(leader: &Leader, now: BootTime) -> BTreeMap<PoolKey, u64> {
+    let mut pools: BTreeMap<PoolKey, (u64, u64)> = BTreeMap::new();
     for node in leader.nodes().iter().filter(|node| node.key().role == Role::Datanode) {
         if leader.nodes().contact(&node, now) == Contact::Heard {
             let [reads, writes, _] = node.throughput.rates_and_size().map(Option::unwrap_or_default);
-            (sum, count) = (sum.saturating_add(reads).saturating_add(writes), count + 1);
+            let (sum, count) = pools.entry(node.pool(node.key())).or_default();
+            (*sum, *count) = (sum.saturating_add(reads).saturating_add(writes), *count + 1);
         }
     }
-    sum.checked_div(count).unwrap_or(0)
+    pools.into_iter().map(|(pool, (sum, count))| (pool, sum / count)).collect()
 }
 
 /// Names a key in the advice for its region. Adds a row after those of the keyspace if a busy region has none.

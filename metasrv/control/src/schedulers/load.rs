@@ -189,7 +189,7 @@ impl LoadSharding {
                 return advice::for_keyspace(
                     id,
                     &keyspace.name,
-                    decisions,
+                    (decisions, self.memory.get(&cluster).and_then(|rules| rules.quiet(id))),
                     self.failed.in_cluster(cluster),
                     rules_time(self.round, now),
                 );

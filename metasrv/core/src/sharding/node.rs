@@ -3,10 +3,10 @@
 //! A datanode's *level* is its load in millionths of its fair share, which is proportional to its weight.
 //! Each storage has its own mean, because regions never move between storages.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::view::Datanode;
-use crate::balance::{LOAD_SCALE, OVERLOAD_LEVEL};
+use crate::balance::{LOAD_SCALE, MIN_MEAN_LOAD, OVERLOAD_LEVEL};
 use crate::id::NodeId;
 use crate::share::{MILLION, scaled};
 
@@ -20,9 +20,16 @@ pub struct Node {
     pub fair: u64,
     /// The mean load of the datanodes on the same storage.
     pub mean: u64,
+    /// Whether no datanode on the same storage is overloaded.
+    pub is_even: bool,
 }
 
 impl Node {
+    /// Returns whether the storage has too little load for splits by load and for merges.
+    pub fn is_quiet(&self) -> bool {
+        self.mean / LOAD_SCALE < MIN_MEAN_LOAD
+    }
+
     /// Returns whether the datanode is overloaded, so that regions should move away.
     pub fn is_overloaded(&self) -> bool {
         scaled(MILLION, self.heat, self.fair) > OVERLOAD_LEVEL
@@ -56,7 +63,16 @@ pub fn compute_node_loads(
             heat,
             fair: scaled(sum, u64::from(datanode.weight), weight),
             mean: scaled(sum, 1, nodes),
+            is_even: true,
         }
     };
-    datanodes.iter().zip(heats).map(node).collect()
+    let mut nodes: Vec<Node> = datanodes.iter().zip(heats).map(node).collect();
+    let uneven: BTreeSet<&str> = datanodes
+        .iter()
+        .zip(&nodes)
+        .filter(|(_, node)| node.is_overloaded())
+        .map(|(it, _)| it.storage)
+        .collect();
+    datanodes.iter().zip(&mut nodes).for_each(|(it, node)| node.is_even = !uneven.contains(it.storage));
+    nodes
 }

@@ -71,9 +71,6 @@ pub struct Plan<'a> {
     pub(super) charged: BTreeSet<RegionId>,
     /// Number of regions in each keyspace after all planned steps.
     regions: BTreeMap<u64, usize>,
-    quiet: Option<SchedulingPause>,
-    /// Whether no datanode was overloaded at the start of the round.
-    is_even: bool,
 }
 
 impl<'a> Plan<'a> {
@@ -106,10 +103,6 @@ impl<'a> Plan<'a> {
             let at = places.get(&known.node).and_then(|place| nodes.get(*place));
             at.is_some_and(|node| is_hot(known.heat, node.mean))
         });
-        let heat = nodes.iter().fold(0_u64, |sum, node| sum.saturating_add(node.heat));
-        let mean = scaled(heat, 1, u64::try_from(nodes.len()).unwrap_or(u64::MAX)) / LOAD_SCALE;
-        let quiet = (mean < MIN_MEAN_LOAD).then_some(SchedulingPause::Quiet { mean, least: MIN_MEAN_LOAD });
-        let is_even = !nodes.iter().any(Node::is_overloaded);
         let regions = view.keyspaces.iter().map(|keyspace| (keyspace.id, keyspace.regions.len())).collect();
         Plan {
             now,
@@ -123,14 +116,18 @@ impl<'a> Plan<'a> {
             nodes,
             entries: spots,
             regions,
-            quiet,
-            is_even,
         }
     }
 
-    /// Returns a pause reason if the cluster has too little load for splits by load and for merges.
-    pub fn quiet(&self) -> Option<SchedulingPause> {
-        self.quiet
+    /// Returns the pause of each keyspace whose storage has too little load for splits by load and for merges.
+    pub fn quiet(&self) -> BTreeMap<u64, SchedulingPause> {
+        let mut means: BTreeMap<u64, u64> = self.view.keyspaces.iter().map(|it| (it.id, 0)).collect();
+        for spot in &self.entries {
+            let mean = spot.node.and_then(|node| self.nodes.get(node)).map_or(0, |it| it.mean / LOAD_SCALE);
+            means.entry(spot.keyspace.id).and_modify(|highest| *highest = mean.max(*highest));
+        }
+        let quiet = means.into_iter().filter(|(_, mean)| *mean < MIN_MEAN_LOAD);
+        quiet.map(|(id, mean)| (id, SchedulingPause::Quiet { mean, least: MIN_MEAN_LOAD })).collect()
     }
 
     /// Plans the steps for the keyspaces in mode `auto`. Steps from earlier calls count as executed.
@@ -139,9 +136,7 @@ impl<'a> Plan<'a> {
         if self.entries.iter().any(|spot| spot.keyspace.auto == auto) {
             self.split(auto, &mut steps);
             self.plan_moves(auto, &mut steps);
-            if self.quiet.is_none() {
-                self.merge(auto, &mut steps);
-            }
+            self.merge(auto, &mut steps);
         }
         steps
     }
@@ -177,9 +172,9 @@ impl<'a> Plan<'a> {
     /// Returns `None` if the region needs no split. Otherwise returns the trigger for the split, or the
     /// reason that blocks it.
     fn split_decision(&self, spot: &RegionEntry<'_>) -> Option<Result<Trigger, Reason>> {
-        let mean = self.nodes.get(spot.node?)?.mean;
+        let node @ &Node { mean, .. } = self.nodes.get(spot.node?)?;
         let Keyspace { max_bytes, .. } = *spot.keyspace;
-        let is_hot = self.quiet.is_none() && is_hot(spot.history.heat, mean);
+        let is_hot = !node.is_quiet() && is_hot(spot.history.heat, mean);
         if !is_hot && !spot.is_large() {
             return None;
         }
@@ -225,9 +220,6 @@ impl<'a> Plan<'a> {
     }
 
     fn merge(&mut self, auto: Auto, steps: &mut Vec<Planned>) {
-        if !self.is_even {
-            return;
-        }
         let pairs = self.entries.windows(2).enumerate();
         let idle = pairs.filter_map(|(at, pair)| match pair {
             [left, right] if left.keyspace.auto == auto => Some((self.mergeable_peak(left, right)?, at)),
@@ -258,7 +250,7 @@ impl<'a> Plan<'a> {
 
     /// Returns the combined peak load of two adjacent regions, if they may be merged.
     fn mergeable_peak(&self, left: &RegionEntry<'_>, right: &RegionEntry<'_>) -> Option<u64> {
-        let mean = self.nodes.get(left.node?)?.mean;
+        let mean = self.nodes.get(left.node?).filter(|node| node.is_even && !node.is_quiet())?.mean;
         let peak = left.history.peak.saturating_add(right.history.peak);
         let bytes = left.region.bytes.saturating_add(right.region.bytes);
         let is_unchanged = |spot: &RegionEntry<'_>| self.now.since(spot.history.changed) >= MIN_AGE_FOR_MERGE;
@@ -314,7 +306,7 @@ impl<'a> Plan<'a> {
             _ if spot.region.is_at_work => Reason::AtWork,
             Some(Err(reason)) => reason,
             Some(Ok(_)) => Reason::Budget,
-            None if self.quiet.is_some() || !node.is_overloaded() => Reason::Fits,
+            None if node.is_quiet() || !node.is_overloaded() => Reason::Fits,
             None => {
                 match (self.paused_until(Kind::Move, spot), self.memory.cooldown_end(spot.history.region)) {
                     (Some(until), _) => Reason::Failed { until },
@@ -336,8 +328,10 @@ fn merge_floor(keyspace: &Keyspace, view: &View<'_>, constraints: &Constraints) 
     let serves =
         |node: &NodeId| constraints.served.get(node).is_none_or(|served| served.contains(&keyspace.id));
     let has_bucket = |node: &NodeId| constraints.members.get(node).is_some_and(|member| member.has_bucket);
-    let own: Vec<NodeId> = view.datanodes.iter().map(|datanode| datanode.node).filter(serves).collect();
-    let all_have_buckets = !own.is_empty() && own.iter().all(has_bucket);
-    let nodes = if all_have_buckets { own.len() } else { view.datanodes.len() };
+    let own: Vec<_> = view.datanodes.iter().filter(|datanode| serves(&datanode.node)).collect();
+    let all_have_buckets = !own.is_empty() && own.iter().all(|datanode| has_bucket(&datanode.node));
+    let storages: BTreeSet<&str> = own.iter().map(|datanode| datanode.storage).collect();
+    let in_pool = view.datanodes.iter().filter(|datanode| storages.contains(datanode.storage));
+    let nodes = if all_have_buckets { own.len() } else { in_pool.count() };
     nodes.saturating_mul(crate::keyspace::regions_per_node(all_have_buckets))
 }

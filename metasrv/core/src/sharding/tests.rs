@@ -328,6 +328,17 @@ fn merges_wait() {
     assert!((15 * MINUTE..25 * MINUTE).contains(&after_load), "{after_load:?}");
 }
 
+#[test]
+fn each_storage_is_quiet_by_its_own_load() {
+    let mut leader = Leader::new(6, keyspace([region(0, 0, 300)]));
+    leader.keyspaces.push(Keyspace { id: 8, ..keyspace([region(1, 1, 5)]) });
+    leader.datanodes[1..].iter_mut().for_each(|datanode| datanode.storage = "other");
+    let advice = leader.round();
+    assert_eq!((advice.still, advice.steps[0].step), (None, split(0)));
+    let quiet = SchedulingPause::Quiet { mean: 1, least: 100 };
+    assert_eq!([7, 8].map(|keyspace| leader.sharding.quiet(keyspace)), [None, Some(quiet)]);
+}
+
 /// Checks that a region above `max-bytes` is split, even in a quiet cluster or if one key has all its load.
 #[test]
 fn large_regions_are_split_by_their_bytes() {

@@ -19,11 +19,12 @@ pub fn paused_advice(keyspace: &str, why: String) -> Advice {
 pub fn for_keyspace(
     id: u64,
     keyspace: &str,
-    advice: &rules::Advice,
+    (advice, quiet): (&rules::Advice, Option<rules::SchedulingPause>),
     failures: Option<&Failures>,
     now: BootTime,
 ) -> Vec<Advice> {
-    let still = advice.still.iter().map(|still| paused_advice(keyspace, describe_pause(still, now)));
+    let still =
+        quiet.or(advice.still).into_iter().map(|it| paused_advice(keyspace, describe_pause(&it, now)));
     let failed =
         failures.into_iter().flat_map(Failures::iter).filter(|failure| failure.planned.keyspace == id);
     let failed = failed.map(|failure| Advice {
