@@ -131,7 +131,8 @@ impl<'a> Abilities<'a> {
 #[cfg(feature = "internal")]
 #[doc(hidden)]
 impl Abilities<'_> {
-    /// Makes a migration wait while a region is still stopping, also beyond its lease.
+    /// Makes a migration wait while a region is still stopping, also beyond its lease. A slow
+    /// [`flush`](crate::RegionServer::flush) delays the stop, and the lease is renewed meanwhile.
     ///
     /// The server must end its writes by itself when their guards expire. It must not depend on
     /// [`end_writes`](crate::RegionServer::end_writes) to make them durable.

@@ -311,9 +311,11 @@ impl Mutation {
             Mutation::WithoutSafeguard(
                 Safeguard::SlowLeaderGetsTime | Safeguard::SuccessorIsPrompt | Safeguard::HandOverIsTriedOnce,
             ) => OVERLOADED,
-            Mutation::WithoutSafeguard(Safeguard::SlowStopIsNotUndone | Safeguard::SlowStopOutlastsLease) => {
-                MIGRATES
-            }
+            Mutation::WithoutSafeguard(
+                Safeguard::SlowStopIsNotUndone
+                | Safeguard::SlowStopOutlastsLease
+                | Safeguard::SlowFlushIsAwaited,
+            ) => MIGRATES,
             Mutation::WithoutSafeguard(
                 Safeguard::LongLeaseIsRecordedFirst
                 | Safeguard::LongLeaseIsWaitedFor

@@ -176,7 +176,8 @@ impl InstructionExecutor {
             return (None, InstructionReply::default());
         };
         let term = message.instruction.term;
-        let may_stop_slowly = action == Action::Downgrade && self.server.abilities().stops_slowly;
+        let may_stop_slowly =
+            matches!(action, Action::Flush | Action::Downgrade) && self.server.abilities().stops_slowly;
         let (reply_timeout, overdue_age) = match (may_stop_slowly, action.is_urgent()) {
             (true, _) => (SLOW_STOP_AGE, Duration::ZERO),
             (false, true) => (URGENT_REPLY_TIMEOUT, OVERDUE_AGE),

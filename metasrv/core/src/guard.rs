@@ -161,6 +161,7 @@ rules! {
         HandOverIsTriedOnce = "a leader does not hand over if its predecessor was overloaded too",
         SlowStopIsNotUndone = "a migration is not rolled back after its source has replied that it is still stopping",
         SlowStopOutlastsLease = "a migration waits beyond the lease while its source replies that it is still stopping",
+        SlowFlushIsAwaited = "a migration keeps renewing the lease while its source replies that it is still flushing",
         LongLeaseIsRecordedFirst = "a leader grants a longer lease only after its term's record has that length",
         LongLeaseIsWaitedFor = "a leader's waits and its term's record keep a longer length until the last such lease has expired",
         LoweringCountsAtOnce = "a leader grants no longer lease while a write that lowers its term's record may take effect",

@@ -46,6 +46,7 @@ pub enum Told {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[allow(missing_docs)] // The variants mirror the core's answers.
 pub enum Said {
+    Flushing(u8),
     Flushed(u8),
     Stopping(u8),
     Stopped(u8),
@@ -74,7 +75,7 @@ impl Said {
     /// Converts the reply to the epoch and the `Answer` that the core's migration procedure takes, if it has one.
     pub fn answer(self) -> Option<(Epoch, Answer)> {
         let (epoch, answer) = match self {
-            Said::Stopping(_) => return None,
+            Said::Flushing(_) | Said::Stopping(_) => return None,
             Said::Flushed(epoch) => (epoch, Answer::Flushed),
             Said::Paused(epoch) => (epoch, Answer::Paused),
             Said::Stopped(epoch) => (epoch, Answer::Stopped { position: None }),
@@ -167,11 +168,18 @@ impl Node {
         Some(())
     }
 
-    /// Begins a downgrade that takes long, as a sidecar's does while its application saves. [`Node::obey`] ends it.
+    /// Begins a downgrade that takes long, as a sidecar's does while its application saves, or a flush, during which
+    /// a singleton goes on writing until its lease ends. [`Node::obey`] ends either.
     pub fn begin_slow_stop(&mut self) -> Option<()> {
-        let Told::Downgrade(epoch) = self.told? else { return None };
-        (self.writes_on() == Some(epoch))
-            .then(|| (self.stopped, self.reply) = (epoch, Some(Said::Stopping(epoch))))
+        let epoch = self.writes_on()?;
+        match self.told? {
+            told if told == Told::Flush(epoch) => self.reply = Some(Said::Flushing(epoch)),
+            told if told == Told::Downgrade(epoch) => {
+                (self.stopped, self.reply) = (epoch, Some(Said::Stopping(epoch)))
+            }
+            _ => return None,
+        }
+        Some(())
     }
 
     fn hold(&mut self, leads: bool, epoch: u8) {

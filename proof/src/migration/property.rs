@@ -52,6 +52,9 @@ pub fn all(model: &Migrations) -> Vec<Property<Migrations>> {
             Property::always("a slow stop precedes the next open", |_, world: &World| {
                 world.broken != Some(Broken::SlowStopOvertaken)
             }),
+            Property::always("a slow flush keeps its lease", |_, world: &World| {
+                world.broken != Some(Broken::SlowFlushCut)
+            }),
             Property::sometimes("one is undone, and written under a raised epoch", |model, world: &World| {
                 world.store.ended == Some(false)
                     && writers(model, world).any(|(node, epoch)| node == 0 && epoch > 1)

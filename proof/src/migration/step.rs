@@ -144,7 +144,7 @@ pub fn take(model: &Migrations, world: &mut World, step: Step) -> Option<()> {
                 world.raised = world.raised.max(epoch);
             }
         }
-        // A datanode stops taking writes, and replies that it is still stopping.
+        // A datanode replies that it is still flushing, or stops taking writes and replies that it is still stopping.
         Step::StopsSlowly(node) => node_mut(world, node)?.begin_slow_stop()?,
         // A leader receives a datanode's reply to an instruction.
         Step::Replies { node, to } => {
@@ -200,22 +200,25 @@ fn look(model: &Migrations, world: &mut World, replica: u8, impatient: bool, los
         has_room_for_gap: true,
         storage_refuses: model.bounds.fences,
     };
-    let is_stopping = stage.at == At::Downgrading
-        && leader.replies.get(usize::from(stage.from)) == Some(&Some(Said::Stopping(stage.epoch)));
+    let said = leader.replies.get(usize::from(stage.from)).copied().flatten();
+    let is_stopping = stage.at == At::Downgrading && said == Some(Said::Stopping(stage.epoch));
+    // The flush has already taken its whole time, and the source has just replied.
+    let is_flushing = stage.at == At::Flushing && said == Some(Said::Flushing(stage.epoch)) && !impatient;
+    let (flush, began) = if is_flushing { (Some(units(1)), NOW.before(units(1))) } else { (None, NOW) };
     // Before the source's reply arrives, the overall timeout can expire too.
     let is_slow = is_stopping && lost.is_none();
     let long = if impatient { Duration::ZERO } else { Duration::from_secs(100) };
     let patience = Patience {
         overall: if is_slow { Duration::from_secs(100) } else { long },
-        flush: long,
+        flush: flush.unwrap_or(long),
         gap: long,
         pause: long,
         cleanup: long,
         repeat: long,
         repeat_in_gap: long,
     };
-    let mut migrating = Migrating::on_leader_change(stage.migration(), patience, NOW);
-    if is_stopping {
+    let mut migrating = Migrating::on_leader_change(stage.migration(), patience, began);
+    if is_stopping || is_flushing {
         migrating.attempted(Attempt::Progressing, NOW, NOW);
     }
     match migrating.step(&seen, NOW) {
@@ -223,6 +226,11 @@ fn look(model: &Migrations, world: &mut World, replica: u8, impatient: bool, los
             let tell = tell?;
             let node = u8::try_from(tell.node.0).ok()?;
             node_mut(world, node)?.told = Some(Told::by(tell.instruction));
+        }
+        Next::GoOn(then) | Next::Persist(then)
+            if is_flushing && matches!(then.state, State::Downgrading | State::Following) =>
+        {
+            world.broken = Some(Broken::SlowFlushCut)
         }
         Next::GoOn(_) if is_slow && !impatient => world.broken = Some(Broken::SlowStopOvertaken),
         Next::Persist(then)

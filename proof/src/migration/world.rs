@@ -44,6 +44,8 @@ pub enum Broken {
     SlowStopUndone,
     /// A migration went on just after its source had replied that it is still stopping.
     SlowStopOvertaken,
+    /// A migration ended its source's lease just after a reply that the source is still flushing.
+    SlowFlushCut,
 }
 
 /// The committed contents of etcd.

@@ -191,7 +191,8 @@ async fn deliver(
 }
 
 fn is_still_stopping(tell: &AddressedInstruction, error: &str) -> bool {
-    matches!(tell.instruction, Instruction::Downgrade { .. }) && error.starts_with(STILL_WORKING)
+    matches!(tell.instruction, Instruction::Flush { .. } | Instruction::Downgrade { .. })
+        && error.starts_with(STILL_WORKING)
 }
 
 /// Returns the time limit for the reply to an instruction.

@@ -5,7 +5,7 @@
 //! | state | stored? | instruction | completes when | purpose | next |
 //! | --- | --- | --- | --- | --- | --- |
 //! | Preparing | at the start | `to`: open read-only as a candidate | `to` reports the region open | does the slow part while `from` writes | Flushing |
-//! | Flushing | no | `from`: flush | `from` replies or times out, and both nodes have room for a gap | shortens the catch-up; not needed for safety | Downgrading |
+//! | Flushing | no | `from`: flush | `from` replies or times out, and both nodes have room for a gap | shortens the catch-up, and lets a singleton finish under its lease; not needed for safety | Downgrading |
 //! | Downgrading | before the instruction | `from`: stop writing; once this state is stored, `from` gets no grant for this epoch | the recorded process of `from` confirms for this epoch, or its leases have expired | ensures a single writer; the gap begins | CatchingUp |
 //! | CatchingUp | no | `to`: read up to the last position | `to` replies | loses no acknowledged write | the commit: the route and Upgrading in one fenced transaction |
 //! | Upgrading | with the route | `to`: lead under the new epoch | `to` reports that it leads, or is lost and failover takes over | sent only after the commit; the gap ends | Closing |
@@ -176,7 +176,8 @@ pub struct MigrationTimeouts {
     /// unless the target returns an error, and each state of the write gap if the source is lost or still
     /// stopping, since a rollback would then restore no writer.
     pub overall: Duration,
-    /// Time to wait for the source's flush before the migration continues without it.
+    /// Time to wait for the source's flush before the migration continues without it. It begins again with each
+    /// reply that the source is still flushing.
     pub flush: Duration,
     /// Time to wait for a reply in Downgrading, and again in CatchingUp. The region has no writer meanwhile.
     pub gap: Duration,

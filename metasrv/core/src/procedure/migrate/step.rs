@@ -37,7 +37,7 @@ impl Migrating {
     }
 
     /// Records the result of an instruction to open or upgrade the region, or that the source is still
-    /// stopping. Ignores instructions that were sent in an earlier state.
+    /// flushing or stopping. Ignores instructions that were sent in an earlier state.
     pub fn attempted(&mut self, attempt: Attempt, sent_at: BootTime, now: BootTime) {
         if sent_at >= self.entered_at {
             self.attempts.record(attempt, sent_at, now);
@@ -96,8 +96,11 @@ impl Migrating {
             return Next::Persist(this.undoing(RollbackReason::SourceSlow));
         }
         let flushed = |answer| (answer == Answer::Flushed).then_some(());
-        let (until, overall) =
-            (self.entered_at + self.timeouts.flush, self.started_at + self.timeouts.overall);
+        let replied_at = self.attempts.replied_at().filter(|_| Safeguard::SlowFlushIsAwaited.is_enabled());
+        let (until, overall) = (
+            replied_at.unwrap_or(self.entered_at) + self.timeouts.flush,
+            self.started_at + self.timeouts.overall,
+        );
         if now >= until || this.find_reply(seen, this.from, Some(this.leader), flushed).is_some() {
             return if commits_first(seen) {
                 Next::GoOn(this.with_state(State::Following))

@@ -303,6 +303,20 @@ fn a_source_that_is_still_stopping_is_awaited_while_it_replies_and_then_for_its_
 }
 
 #[test]
+fn a_source_that_is_still_flushing_keeps_its_lease_until_the_overall_timeout() {
+    let (flush, overall) = (timeouts().flush, BEGIN + timeouts().overall);
+    let step = |replied_at, now| {
+        let mut migrating = migrating(State::Flushing);
+        migrating.attempted(Attempt::Progressing, BEGIN, replied_at);
+        migrating.step(&observed(), now)
+    };
+    let late = BEGIN + flush * 3;
+    assert!(sent_instruction(step(late, late + flush / 2)).is_some());
+    assert_eq!(persisted(step(late, late + flush)), State::Downgrading);
+    assert_eq!(persisted(step(overall, overall)), undoing(RollbackReason::SourceSlow, false));
+}
+
+#[test]
 fn upgrading_tells_only_the_candidate_and_only_while_the_route_is_the_committed_one() {
     let upgrade = Instruction::Upgrade { region: REGION, epoch: NEXT };
     assert_eq!(sent_instruction(next(&State::Upgrading, &after_commit())), Some((TO, CANDIDATE, upgrade)));
