@@ -13,6 +13,19 @@ use crate::ports::free_port;
 use crate::process::Process;
 use crate::wait::eventually;
 
+/// Finds the text of a table's cell that leaves its card, or whose text is squeezed into lines of under five letters.
+const BROKEN_CELL: &str = "[...document.querySelectorAll('td')].find((cell) => {
+    const [box, card] = [cell, cell.closest('.card') ?? document.body].map((it) => it.getBoundingClientRect());
+    const isSqueezed = (text) => {
+        const range = document.createRange();
+        range.selectNodeContents(text);
+        const lines = range.getClientRects().length;
+        return lines > 2 && text.length < lines * 5;
+    };
+    const texts = [cell, ...cell.querySelectorAll('*')].flatMap((it) => [...it.childNodes]).filter((it) => it.nodeType === 3);
+    return box.right > card.right + 1 || texts.some(isSqueezed);
+})?.innerText";
+
 /// The key Enter in [`Browser::keys`].
 pub const ENTER: &str = "\u{e007}";
 /// The key Tab.
@@ -181,10 +194,11 @@ impl Browser {
         self.call("/actions", json!({ "actions": [keyboard] })).await;
     }
 
-    /// Checks on a phone and on a desktop that nothing scrolls sideways, and that a phone's buttons are 44 px high.
+    /// Checks on a phone and on a desktop that nothing scrolls sideways, that no table breaks, and that a phone's buttons
+    /// are 44 px high.
     /// Where `CONSOLE_SCREENSHOTS` names a directory, pictures of both go there, in light and dark.
     pub async fn check_layout(&self, name: &str) {
-        for (width, button_height) in [(360, 44), (1280, 24)] {
+        for (width, button_height) in [(360, 44), (390, 44), (1280, 24)] {
             for scheme in ["dark", "light"] {
                 self.screen(width, scheme).await;
                 let Some(directory) = std::env::var_os("CONSOLE_SCREENSHOTS").map(PathBuf::from) else {
@@ -202,6 +216,7 @@ impl Browser {
                 std::fs::write(file, png.expect("base64")).expect("the directory of screenshots is there");
             }
             assert_eq!(self.value("document.documentElement.scrollWidth").await, width, "{name} is too wide");
+            assert_eq!(self.value(BROKEN_CELL).await, Value::Null, "{name} has a broken table at {width} px");
             let low = format!(
                 "[...document.querySelectorAll('button')].find((it) => it.offsetHeight && it.offsetHeight < {button_height})?.outerHTML"
             );

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use clap::Args;
 use metasrv_client::{CallError, ConnectionFault, KeyRange, Route, Router, Served, root_cause};
+use metasrv_core::automatic_id;
+use metasrv_core::id::NodeId;
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{DeleteRequest, GetRequest, KeyValuePair, PutRequest, ScanRequest, ScanResponse};
 use metasrv_proto::key_text::{format_hex, format_key};
@@ -140,6 +142,15 @@ impl Keyspace {
     async fn open(target: &KeyspaceFlags) -> Result<Keyspace, CommandFailure> {
         let metasrv = Connection::new(&target.flags)?;
         let router = metasrv.router(&target.keyspace, target.timeout).await?;
+        let is_sidecar = |route: Route| automatic_id::belongs_to(NodeId(route.node_id), &target.keyspace);
+        if router.locate(&[0]).is_some_and(is_sidecar) {
+            return Err(format!(
+                "keyspace {} belongs to sidecars, and is not a key-value store. Send your application's requests to \
+                 any of them",
+                quote(&target.keyspace)
+            )
+            .into());
+        }
         let tls = metasrv.client.config().tls.clone().filter(|_| !target.plain_datanodes);
         Ok(Keyspace { metasrv, router, dialer: Dialer::default().secured(tls), timeout: target.timeout })
     }

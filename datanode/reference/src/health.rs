@@ -86,7 +86,7 @@ pub async fn probe(options: &HealthOptions) -> Result<String, String> {
         Ok(Ok((_, status))) if options.ready && status.storage_changed => Err(format!(
             "{addr} has another storage than before, and regions are left on the former one. Check --storage or \
              --shared. `metactl status` names both storages. If the new one is a restored copy, start the other \
-             datanodes on it too, and run `metactl recover`"
+             datanodes on it too, and run `metactl recover` [storage_changed]"
         )),
         Ok(Ok((_, status))) if options.ready && !status.not_ready.is_empty() => {
             Err(format!("{addr} is warming up, and is not ready because {}", status.not_ready))

@@ -123,6 +123,19 @@ pub fn sidecar_name(keyspaces: &[String], storage: &str, hosts: [&str; 3]) -> Op
     (keyspaces == [storage]).then(|| format!("{storage}@{host:.MAX_HOST_CHARS$}"))
 }
 
+/// Appends the last six digits of a sidecar's id to its [name](sidecar_name), as in `rooms@web-1/686345`. That tells the
+/// sidecars of one host apart.
+pub fn short_name(name: &str, id: u64) -> String {
+    let digits = id.to_string();
+    format!("{name}/{}", digits.get(digits.len().saturating_sub(6)..).unwrap_or_default())
+}
+
+/// Returns whether `text` is a sidecar's name, alone or followed by `/` and the end of its id.
+pub fn names_sidecar(text: &str, name: &str, id: u64) -> bool {
+    let is_end = |digits: &str| !digits.is_empty() && id.to_string().ends_with(digits);
+    text.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.strip_prefix('/').is_some_and(is_end))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,14 +1,14 @@
 //! Handlers of `/nodes` and `/series`. Lists are served from the console's cache; only the details of a
 //! single datanode query the cluster.
 
-use metasrv_base::format::{format_count, unknown_id, unknown_name};
+use metasrv_base::format::{format_count, short_name, unknown_id, unknown_name};
 use metasrv_core::health_verdict::Verdict;
 use metasrv_proto::admin::{
     Cause, DrainNodeRequest, FollowerView, ListBusiestRegionsRequest, ListHotRegionsRequest, Node, NodeLoad,
     StoredRegionStat,
 };
 use metasrv_report::hot_keys::HotRegionRow;
-use metasrv_report::node::{NodeRow, describe_port_probe, fault_name};
+use metasrv_report::node::{NodeRow, describe_port_probe, fault_name, name_of};
 use metasrv_report::text::{Timestamp, unless_zero};
 use metasrv_report::{cure, verdict};
 use serde_json::{Value, json};
@@ -55,6 +55,7 @@ pub fn list(view: &View, query: &Query) -> Result<Value, Error> {
 
 fn has_label(node: &Node, text: &str) -> bool {
     [&node.host, &node.hostname, &node.addr, &node.zone].iter().any(|label| label.contains(text))
+        || name_of(node).is_some_and(|name| short_name(&name, node.node_id).contains(text))
 }
 
 /// Builds a node's JSON as in `metactl node list`, plus its liveness state. Without a leader, the row has the
@@ -130,7 +131,8 @@ pub async fn show(view: &View, node_id: u64, query: &Query) -> Result<Value, Err
         })
     };
     let causes = verdict::cause_rows(causes_of(view, node_id));
-    let probe = view.current_fleet().and(describe_port_probe(&entry.node.port_probe));
+    let probe =
+        view.current_fleet().and(describe_port_probe(&entry.node.port_probe, name_of(entry.node).is_some()));
     let more = json!({
         "port_probe_meaning": probe.as_ref().map(|probe| probe.meaning),
         "port_probe_advice": probe.as_ref().and_then(|probe| probe.advice),

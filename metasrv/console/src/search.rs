@@ -1,8 +1,10 @@
 //! Handler of `/search`. Finds regions, datanodes, keyspaces, replicas, and the region that owns a key.
 
 use futures_util::future::join_all;
+use metasrv_base::format::short_name;
 use metasrv_proto::admin::{FindRegionsRequest, ListKeyspacesRequest, LocateRequest};
 use metasrv_proto::key_text::format_key;
+use metasrv_report::node::name_of;
 use metasrv_settings::value;
 use serde_json::{Value, json};
 
@@ -55,6 +57,7 @@ fn find_datanodes(view: &View, text: &str) -> Vec<Value> {
     };
     let has_label = |Entry { node, .. }: &Entry<'_>| {
         [&node.host, &node.hostname, &node.addr, &node.zone].iter().any(|label| contains(label, text))
+            || name_of(node).is_some_and(|name| contains(&short_name(&name, node.node_id), text))
     };
     let labelled = view.datanodes().filter(|entry| !is_named(entry) && has_label(entry));
     let item = |entry: Entry<'_>| {

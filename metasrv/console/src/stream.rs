@@ -8,9 +8,8 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use futures_util::stream::unfold;
-use metasrv_base::format::sidecar_name;
 use metasrv_base::http::Connection;
-use metasrv_report::node::fault_name;
+use metasrv_report::node::{fault_name, name_of};
 use metasrv_report::text::Timestamp;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -166,7 +165,7 @@ impl Page {
 fn datanode(entry: Entry<'_>) -> Value {
     let Entry { node, state, .. } = entry;
     let writers = state.writers.iter().map(|it| json!({ "region_id": it.region_id, "writer": it.writer }));
-    let name = sidecar_name(&node.keyspaces, &node.storage, [&node.host, &node.hostname, &node.addr]);
+    let name = name_of(node);
     let fields = [
         ("node_id", json!(node.node_id)),
         ("node_name", json!(name)),

@@ -29,7 +29,7 @@ use crate::session::Session;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum number of events in one response.
-const MAX_EVENTS: u32 = 10_000;
+pub const MAX_EVENTS: u32 = 10_000;
 
 /// Prints the matching events. With `--follow`, keeps printing new ones.
 pub async fn events(session: &Session, mut args: EventsArgs) -> Result<(), Failure> {

@@ -97,7 +97,7 @@ fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Fa
     result
 }
 
-async fn run(ParsedCli { mut cli, dry_run, may_use_playground }: ParsedCli) -> Result<(), Failure> {
+async fn run(ParsedCli { mut cli, dry_run, may_use_playground, sidecar }: ParsedCli) -> Result<(), Failure> {
     if let Command::Completions { shell } = cli.command {
         return output::print(&completions::script(shell));
     }
@@ -107,6 +107,12 @@ async fn run(ParsedCli { mut cli, dry_run, may_use_playground }: ParsedCli) -> R
     cli::normalize_globals(&mut cli.global)?;
     if may_use_playground {
         use_playground(&mut cli.global).await;
+    }
+    if let Some(sidecar) = sidecar {
+        let has_history = matches!(cli.command, Command::Events(_));
+        let id = names::find_sidecar(&Session::start(&cli.global)?, &sidecar.name, has_history).await?;
+        let parsed = cli::parse(sidecar.with_id(id));
+        cli.command = parsed.map_err(|error| Failure::new(Exit::Usage, error.to_string()))?.cli.command;
     }
     if !dry_run {
         confirm::confirm_command(&cli.command)?;

@@ -391,6 +391,7 @@ impl Playground {
                 nodes.iter().filter(|node| node.connected).count(),
                 self.cluster.count_up(ChildKind::Datanode).1,
             ),
+            sidecars: self.observation.current_nodes().map_or(0, |_| self.observation.sidecars),
             rows: screen::rows(&self.cluster, &self.observation),
             events: self.chronicle.last(MAX_SHOWN_EVENTS).cloned().collect(),
             commands: self.commands.clone(),

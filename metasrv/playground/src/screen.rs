@@ -65,6 +65,8 @@ pub struct Snapshot {
     pub replicas_up: (usize, usize),
     /// Numbers of datanodes with a stream to the leader and of all datanodes.
     pub datanodes_connected: (usize, usize),
+    /// Number of connected sidecars, which the playground has not started.
+    pub sidecars: usize,
     /// One row per process, in startup order.
     pub rows: Vec<Row>,
     /// The latest events, oldest first.
@@ -181,8 +183,12 @@ fn summarize_datanodes(datanodes: &[&Row]) -> Option<String> {
 pub fn line(snapshot: &Snapshot) -> String {
     let (up, replicas) = snapshot.replicas_up;
     let (connected, datanodes) = snapshot.datanodes_connected;
+    let sidecars = match snapshot.sidecars {
+        0 => String::new(),
+        count => format!("{}, ", metasrv_base::format::format_count(count, "sidecar")),
+    };
     format!(
-        "{}  {}, {up}/{replicas} replicas up, {connected}/{datanodes} datanodes connected, {}, {}",
+        "{}  {}, {up}/{replicas} replicas up, {connected}/{datanodes} datanodes connected, {sidecars}{}, {}",
         format_timestamp(snapshot.elapsed),
         leader(snapshot),
         regions(snapshot),
@@ -193,7 +199,7 @@ pub fn line(snapshot: &Snapshot) -> String {
 /// Returns the parts of the status line whose change triggers a new line: everything except the time and the
 /// heartbeat rate.
 pub fn change_key(snapshot: &Snapshot) -> String {
-    let counts = (snapshot.replicas_up, snapshot.datanodes_connected);
+    let counts = (snapshot.replicas_up, snapshot.datanodes_connected, snapshot.sidecars);
     format!("{} {counts:?} {}", leader(snapshot), regions(snapshot))
 }
 

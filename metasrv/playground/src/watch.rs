@@ -43,6 +43,8 @@ pub struct Observation {
     pub leader: Option<ObservedLeader>,
     /// The datanodes in the latest node list received from a leader.
     pub nodes: Vec<ObservedDatanode>,
+    /// Number of connected sidecars in that list. `nodes` lacks them.
+    pub sidecars: usize,
     /// Term of the leader that returned `nodes`.
     pub nodes_term: u64,
     /// The first problem that a replica reports, used to explain why there is no leader.
@@ -163,7 +165,10 @@ async fn watch_nodes(admin: AdminClient, seen: &watch::Sender<Observation>) {
         // On failure, keep the previous list together with its term.
         let Ok(list) = admin.list_nodes().await else { continue };
         let datanodes = list.nodes.into_iter().filter(|node| node.role == "datanode");
-        let nodes = datanodes.map(|node| ObservedDatanode {
+        let (sidecars, datanodes): (Vec<_>, Vec<_>) =
+            datanodes.partition(|node| metasrv_report::node::name_of(node).is_some());
+        let sidecars = sidecars.iter().filter(|node| node.connected).count();
+        let nodes = datanodes.into_iter().map(|node| ObservedDatanode {
             id: node.node_id,
             connected: node.connected,
             is_lost: node.health == "lost",
@@ -172,7 +177,7 @@ async fn watch_nodes(admin: AdminClient, seen: &watch::Sender<Observation>) {
             writable: node.regions_writable,
         });
         let nodes = nodes.collect();
-        seen.send_modify(|seen| (seen.nodes, seen.nodes_term) = (nodes, list.term));
+        seen.send_modify(|seen| (seen.nodes, seen.sidecars, seen.nodes_term) = (nodes, sidecars, list.term));
     }
 }
 

@@ -7,6 +7,7 @@ use metasrv_core::time::BootTime;
 use metasrv_proto::admin::Event;
 use serde::Serialize;
 
+use super::node::name_cell;
 use super::table::{Column, Row, Visibility};
 use super::text::{Timestamp, cell, format_count, non_empty, unless_zero};
 
@@ -107,12 +108,12 @@ impl Row for EventRow {
         Column {
             title: "SIDECAR",
             visibility: Visibility::IfSet,
-            cell: |row, _| row.node_name.as_deref().map(cell).unwrap_or_default(),
+            cell: |row, _| name_cell(&row.node_name, row.node_id),
         },
         Column {
             title: "FROM SIDECAR",
             visibility: Visibility::IfSet,
-            cell: |row, _| row.from_node_name.as_deref().map(cell).unwrap_or_default(),
+            cell: |row, _| name_cell(&row.from_node_name, row.from_node_id),
         },
     ];
 }
@@ -163,8 +164,11 @@ impl EventRow {
         if !self.why.is_empty() {
             line.push_str(&format!("  ({})", cell(&self.why)));
         }
-        for (label, name) in [("from sidecar", &self.from_node_name), ("sidecar", &self.node_name)] {
-            line.extend(name.iter().map(|name| format!("  {label} {}", cell(name))));
+        for (label, name, id) in [
+            ("from sidecar", &self.from_node_name, self.from_node_id),
+            ("sidecar", &self.node_name, self.node_id),
+        ] {
+            line.extend(name.is_some().then(|| format!("  {label} {}", name_cell(name, id))));
         }
         line.push('\n');
         line

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use metasrv_base::actor::METASRV;
 use metasrv_base::event_kind::EventKind;
-use metasrv_base::format::{format_count, format_duration, format_list};
+use metasrv_base::format::{format_count, format_duration, format_list, short_name};
 use metasrv_proto::admin::Event;
 use serde::Serialize;
 
@@ -30,6 +30,8 @@ enum GroupKey<'a> {
     Node(bool, u64, u64),
     /// The event's kind, actor and reason.
     Similar(&'a str, &'a str, &'a str),
+    /// The sidecars of a keyspace that join, or that are forgotten. Any other event of theirs ends the group.
+    Sidecars(&'a str),
 }
 
 /// A summary of all events with one cause. The JSON field names are stable.
@@ -70,6 +72,13 @@ pub fn group_events<E: Borrow<Event>>(events: &[E]) -> Vec<Vec<&E>> {
         let sort = GroupKey::Similar(&event.kind, &event.actor, &event.why);
         let kind = kind_of(event);
         track_impairment(&mut impairments, &kind, event);
+        let keyspace = keyspace_of(event);
+        if let Some(key) = keyspace.map(GroupKey::Sidecars) {
+            let head = places.get(&key).and_then(|place| groups.get(*place)?.first());
+            if head.is_some_and(|head| E::borrow(head).kind != event.kind) {
+                places.remove(&key);
+            }
+        }
         let keys = match kind {
             EventKind::NodeImpaired => vec![GroupKey::Loss(event.id, event.node_id)],
             EventKind::NodeLost => vec![GroupKey::Loss(event.id, event.node_id), ended(event.node_id)],
@@ -96,6 +105,9 @@ pub fn group_events<E: Borrow<Event>>(events: &[E]) -> Vec<Vec<&E>> {
                 vec![GroupKey::Id(event.procedure_id), GroupKey::Id(event.cause_id)]
             }
             EventKind::NodeReturned | EventKind::RegionEpochRaised => vec![returned],
+            EventKind::NodeJoined | EventKind::NodeForgotten if keyspace.is_some() => {
+                vec![GroupKey::Sidecars(keyspace.unwrap_or_default())]
+            }
             EventKind::NodeJoined | EventKind::StorageRewound => vec![GroupKey::Similar(&event.kind, "", "")],
             EventKind::RegionOpenFailed
             | EventKind::RegionRecovered
@@ -164,6 +176,9 @@ pub fn summarize_group(group: &[&Event]) -> Option<GroupRow> {
     let (what, why) = headline(head, group);
     let mut details =
         vec![if why.is_empty() { "no reason given" } else { why.trim_end_matches([':', ' ']) }.to_owned()];
+    let exits = filter_by_kind(group, &[EventKind::ProcessEnded]);
+    let is_lost_sidecar = kind_of(head) == EventKind::NodeLost && keyspace_of(head).is_some();
+    details.extend(exits.first().filter(|_| is_lost_sidecar).map(|exit| exit.why.clone()));
     if !moved.is_empty() {
         let to = describe_nodes(&moved);
         let took = match writable_at_ms(group) {
@@ -307,6 +322,11 @@ fn kind_of(event: &Event) -> EventKind {
     EventKind::from(event.kind.as_str())
 }
 
+/// Returns the keyspace of an event's datanode, if that is a sidecar.
+fn keyspace_of(event: &Event) -> Option<&str> {
+    Some(event.node_name.split_once('@')?.0)
+}
+
 fn filter_by_kind<'a>(group: &[&'a Event], kinds: &[EventKind]) -> Vec<&'a Event> {
     group.iter().copied().filter(|event| kinds.contains(&kind_of(event))).collect()
 }
@@ -342,12 +362,19 @@ fn describe_ids(noun: &str, events: &[&Event], id: fn(&Event) -> u64) -> String 
     }
 }
 
-/// Like [`describe_ids`] for the events' datanodes, followed by the names of the sidecars among them.
+/// Like [`describe_ids`] for the events' datanodes. Sidecars have their names instead.
 fn describe_nodes(events: &[&Event]) -> String {
-    let ids = describe_ids("datanode", events, |it| it.node_id);
-    let names: BTreeSet<&str> =
-        events.iter().map(|it| it.node_name.as_str()).filter(|it| !it.is_empty()).collect();
-    if names.is_empty() { ids } else { format!("{ids} ({})", format_list(names)) }
+    let (sidecars, others): (Vec<&Event>, _) = events.iter().partition(|it| keyspace_of(it).is_some());
+    let names: BTreeSet<String> = sidecars.iter().map(|it| short_name(&it.node_name, it.node_id)).collect();
+    let keyspaces: BTreeSet<&str> = sidecars.iter().filter_map(|it| keyspace_of(it)).collect();
+    let (count, others) =
+        (names.len(), (!others.is_empty()).then(|| describe_ids("datanode", &others, |it| it.node_id)));
+    match count {
+        0..=2 => format_list(names.into_iter().chain(others)),
+        _ => {
+            format_list([format!("{count} sidecars of {}", format_list(keyspaces))].into_iter().chain(others))
+        }
+    }
 }
 
 #[cfg(test)]
@@ -388,6 +415,37 @@ mod tests {
             ))
         );
         assert_eq!(group_lines(&events, |event| event.region_id == 7).len(), 1);
+    }
+
+    #[test]
+    fn sidecars_are_grouped_by_keyspace_until_its_next_event() {
+        let event = |(kind, node_id, name): (&str, u64, &str)| Event {
+            kind: kind.into(),
+            node_id,
+            node_name: name.into(),
+            ..Event::default()
+        };
+        let events = [
+            ("node_joined", 1, ""),
+            ("node_joined", 7_000_011, "rooms@a"),
+            ("node_joined", 2, ""),
+            ("node_joined", 12, "jobs@a"),
+            ("node_joined", 13, "rooms@a"),
+            ("node_joined", 14, "rooms@b"),
+            ("node_forgotten", 7_000_011, "rooms@a"),
+            ("node_joined", 15, "rooms@a"),
+        ];
+        let lines = group_lines(&events.map(event), |_| true);
+        assert_eq!(
+            lines.iter().map(|line| &line[1]).collect::<Vec<_>>(),
+            [
+                "datanodes 1 and 2 joined",
+                "3 sidecars of rooms joined",
+                "jobs@a/12 joined",
+                "rooms@a/000011 forgotten",
+                "rooms@a/15 joined"
+            ]
+        );
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The row for a datanode or frontend.
 
-use metasrv_base::format::sidecar_name;
+use metasrv_base::format::{short_name, sidecar_name};
 use metasrv_proto::admin::{FollowerView, Node};
 use metasrv_settings::build::format_version;
 use serde::Serialize;
@@ -96,6 +96,16 @@ pub struct NodeRow {
     node_name: Option<String>,
 }
 
+/// Returns the keyspace and host of a sidecar, or `None` for another node.
+pub fn name_of(node: &Node) -> Option<String> {
+    sidecar_name(&node.keyspaces, &node.storage, [&node.host, &node.hostname, &node.addr])
+}
+
+/// Returns a cell with the short name of a sidecar. It is empty for another node.
+pub(crate) fn name_cell(name: &Option<String>, id: impl Into<Option<u64>>) -> String {
+    name.as_ref().zip(id.into()).map(|(name, id)| cell(&short_name(name, id))).unwrap_or_default()
+}
+
 /// The meaning of a value of `port_probe`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -109,9 +119,17 @@ pub struct PortProbe {
 }
 
 /// Explains a value of `port_probe`. Returns `None` for an empty value, or one from a later version.
-pub fn describe_port_probe(value: &str) -> Option<PortProbe> {
+pub fn describe_port_probe(value: &str, is_sidecar: bool) -> Option<PortProbe> {
     let (meaning, advice) = match value {
         "unknown" => ("The leader has not reached the port yet.", None),
+        "fencing_off" if is_sidecar => (
+            "The sidecar reports its application's exit, so that failover is immediate. If the sidecar or its machine \
+             dies, the failover waits for the lease.",
+            Some(
+                "Fencing mode ends that wait only for sidecars with `--allow-overlap`, whose storage checks epochs or \
+                 whose owners may overlap.",
+            ),
+        ),
         "fencing_off" => (
             "Fencing mode does not apply to the datanode's storage, so a failover waits for the lease unless a \
              supervisor reports the exit.",
@@ -315,7 +333,7 @@ impl Row for NodeRow {
         Column {
             title: "SIDECAR",
             visibility: Visibility::IfSet,
-            cell: |row, _| row.node_name.as_deref().map(cell).unwrap_or_default(),
+            cell: |row, _| name_cell(&row.node_name, row.node_id),
         },
     ];
 }
@@ -325,7 +343,7 @@ impl NodeRow {
     pub fn from_node(node: Node, follower: Option<FollowerView>) -> NodeRow {
         let leads = follower.is_none();
         NodeRow {
-            node_name: sidecar_name(&node.keyspaces, &node.storage, [&node.host, &node.hostname, &node.addr]),
+            node_name: name_of(&node),
             fitness: NodeFitness::from_node(&node, leads),
             node_id: node.node_id,
             cluster_id: node.cluster_id,

@@ -8,6 +8,7 @@ use serde::Serialize;
 use super::advice::render_causes;
 use super::event::EventRow;
 use super::follower::Followers;
+use super::node::name_cell;
 use super::table::{Column, Format, Row, Visibility, render_pairs, render_table};
 use super::text::{Timestamp, cell, format_count, unless_zero, yes_or_no};
 use super::verdict::{self, CauseRow};
@@ -197,7 +198,7 @@ impl Row for RegionRow {
         Column {
             title: "SIDECAR",
             visibility: Visibility::IfSet,
-            cell: |row, _| row.node_name.as_deref().map(cell).unwrap_or_default(),
+            cell: |row, _| name_cell(&row.node_name, row.node_id),
         },
     ];
 }

@@ -76,6 +76,51 @@ async fn each_example_of_the_sidecar_runs_with_one_command() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_console_shows_the_example_of_the_readme() {
+    let tools = target_directory().join("applications/bin");
+    if skip::unless(tools.join("uvicorn").exists().then_some(()).ok_or("run `make applications`".to_owned()))
+    {
+        return;
+    }
+    let (playground, browser) = (Playground::start(&["--embedded"]), Browser::start().await);
+    let console = playground.says(&["console", "http://"]).await;
+    playground.says(&["regions writable 12/12"]).await;
+    let readme = std::fs::read_to_string(top().join("README.md")).unwrap();
+    let between = |start: &str, end: &str| readme.split_once(start).unwrap().1.split_once(end).unwrap().0;
+    std::fs::write(playground.place.top.path().join("app.py"), between("```python\n", "```")).unwrap();
+    let (variables, datanode) = (playground.place.done("env"), binary("datanode"));
+    let start = |host: &str| {
+        let script = format!(
+            "{variables}\nexport PATH={}:$PATH DATANODE_HOST={host}; port={}; exec {} sidecar {}",
+            tools.display(),
+            free_port(),
+            datanode.display(),
+            between("    datanode sidecar ", " >app-")
+        );
+        Process::start(host, Path::new("sh"), ["-c", &script], playground.place.top.path())
+    };
+    let _sidecars = ["vm", "ip-10-42-117-203.eu-central-1.compute.internal"].map(start);
+    playground.says(&["3/3 datanodes connected, 2 sidecars", "regions writable 20/20"]).await;
+    let url = console.split_whitespace().find(|word| word.starts_with("http://")).unwrap();
+    browser.open(url).await;
+    for (page, name) in [
+        ("/", "overview"),
+        ("/keyspaces/rooms", "keyspace"),
+        ("/regions", "regions"),
+        ("/history", "history"),
+        ("/nodes", "nodes"),
+    ] {
+        browser.go(page).await;
+        browser.shows("main", &["rooms@vm/"]).await;
+        browser.check_layout(&format!("readme-{name}")).await;
+    }
+    browser.click("main td a:has(.name)").await;
+    browser.shows("#port-probe", &["not used", "reports its application's exit"]).await;
+    browser.shows("#may-stop", &["rooms@", "can be stopped now", "open streams"]).await;
+    browser.check_layout("readme-sidecar").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_chat_keeps_its_history_through_a_rolling_restart() {
     let python = target_directory().join("applications/bin/python");
     if skip::unless(python.exists().then_some(()).ok_or("run `make applications`".to_owned())) {

@@ -22,6 +22,7 @@ import {
   pager,
   regionLink,
   sentence,
+  shortName,
   table,
   tone,
 } from "./parts.js";
@@ -33,6 +34,7 @@ const STATES = ["lost", "silent", "restarting", "awaited", "stopped", "unknown",
 
 const key = (node) => `${node.cluster_id}/${node.node_id}`;
 const byId = (one, other) => one.cluster_id - other.cluster_id || one.node_id - other.node_id;
+const titleOf = (node) => node.node_name ? shortName(node.node_name, node.node_id) : `Datanode ${node.node_id}`;
 const regionsOf = (node) => ({ node: node.node_id, cluster: node.cluster_id });
 // A datanode that sends heartbeats but cannot write is shown with its fault instead of "alive".
 const shownState = (node) => (node.state === "alive" && node.fault) || node.state;
@@ -96,7 +98,7 @@ function nodeTable(nodes, none) {
   };
   const copies = (node) => node.followers > 0 && h("div", { "data-title": "Followers" }, followers(node));
   const menu = (node) => {
-    const title = `Datanode ${node.node_id}`;
+    const title = titleOf(node);
     const onclick = () => actions.show(title, actions.lines(actions.ofNode(node)));
     return h("button.quiet", { onclick, "data-action": "menu", "aria-label": `${title}: actions` }, "▾");
   };
@@ -146,12 +148,15 @@ export function list(query) {
 }
 
 function mayStop(node) {
-  const name = `Datanode ${node.node_id}`;
+  const name = titleOf(node);
   const own = causes(node.causes ?? [], node.cure);
   // Also check the live verdict, because `may_stop` may be several seconds old.
   const isSafe = node.may_stop && live.overview.verdict === "healthy";
   const why = h("p", sentence(isSafe === node.may_stop ? node.may_stop_why : live.overview.summary));
-  const advice = isSafe && node.regions > 0 && h("p", "Drain it first, so that no write has to wait for a failover.");
+  const steps = node.node_name
+    ? "SIGTERM moves its regions first. The open streams that it owns or relays, such as WebSockets, end, and their clients must reconnect."
+    : node.regions > 0 && "Drain it first, so that no write has to wait for a failover.";
+  const advice = isSafe && steps && h("p", steps);
   const heading = isSafe ? `${name} can be stopped now` : `${name} should not be stopped now`;
   if (["lost", "stopped"].includes(node.state)) return banner(node.state, { id: "may-stop" }, `${name} is ${node.state}`, own || why);
   return banner(isSafe ? "healthy" : "planned", { id: "may-stop" }, heading, why, advice, own);
@@ -202,8 +207,9 @@ function details(node) {
     load("Write load", "wcus_per_second"),
     load("Read load", "rcus_per_second"),
   ]);
+  const probed = node.node_name && node.port_probe === "fencing_off" ? "not used" : spaced(node.port_probe ?? "");
   const probe = node.port_probe_meaning && [
-    h("p.why", { id: "port-probe" }, h("strong", `Port probe: ${spaced(node.port_probe)}. `), sentence(node.port_probe_meaning)),
+    h("p.why", { id: "port-probe" }, h("strong", `Port probe: ${probed}. `), sentence(node.port_probe_meaning)),
     node.port_probe_advice && h("p", sentence(node.port_probe_advice)),
   ];
   const limit = node.max_regions && `, limit ${number(node.max_regions)}`;
@@ -211,7 +217,7 @@ function details(node) {
   const regions = card({ title: "Regions", aside }, answered(ask("regions", { ...regionsOf(node), limit: 20 }), regionTable));
   const left = h("div.stack", card({ title: "Actions" }, actions.lines(actions.ofNode(node))), regions, busiest(node));
   const right = h("div.stack", moving(workAt(node, "from_node_id")), related("Recent events", { node: node.node_id }));
-  const title = `Datanode ${node.node_id}${node.node_name ? ` (${node.node_name})` : ""}`;
+  const title = node.node_name ? `${titleOf(node)} (datanode ${node.node_id})` : titleOf(node);
   return [mayStop(node), card(dated(title), about, probe), h("div.columns", left, right)];
 }
 

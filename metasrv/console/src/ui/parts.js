@@ -55,11 +55,15 @@ export const link = (path, parameters, ...text) => h("a", { href: address(`#/${p
 export const clusterOf = (row) => row.cluster_id === "0" ? null : row.cluster_id;
 export const regionLink = (id) => id && link(`regions/${id}`, {}, `region ${id}`);
 
+/** Returns the name by which `metactl` shows and accepts a sidecar. */
+export const shortName = (name, id) => `${name}/${String(id).slice(-6)}`;
+
 export function nodeLink(row, id = row.node_id) {
   const cluster = clusterOf(row);
   const named = id === row.node_id ? row.node_name : id === row.from_node_id && row.from_node_name;
   const name = named || live.nodes[`${row.cluster_id ?? 0}/${id}`]?.node_name;
-  return id && link(`nodes/${id}`, { cluster }, `datanode ${id}`, cluster && ` of cluster ${cluster}`, name && ` (${name})`);
+  const text = name ? h("span.name", { title: `datanode ${id}` }, shortName(name, id)) : `datanode ${id}`;
+  return id && link(`nodes/${id}`, { cluster }, text, cluster && ` of cluster ${cluster}`);
 }
 
 /** Renders a card with a heading, and optional `aside` content next to the heading. */

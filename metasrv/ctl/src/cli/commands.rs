@@ -38,7 +38,7 @@ pub struct NodeArg {
 /// The arguments from which a [`NodeArg`] is built. Either of them can name the cluster.
 #[derive(Args)]
 struct NodeWords {
-    /// The datanode's id, such as 3, d3 or datanode-3
+    /// The datanode's id, such as 3, d3 or datanode-3, or a sidecar's name
     #[arg(value_name = "NODE", value_parser = node_in_cluster)]
     node: (u64, Option<u64>),
     /// The datanode's cluster id, which is a namespace for datanode ids [default: 0]

@@ -13,6 +13,7 @@ mod keyspace;
 mod parse;
 mod recover;
 mod setup;
+mod sidecar_name;
 mod snapshot;
 #[cfg(test)]
 pub mod tests;

@@ -6,6 +6,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, CommandFactory as _, FromArgMatches as _};
 use metasrv_settings::{bundle, clean};
 
+use super::sidecar_name::NamedSidecar;
 use super::{Cli, Command, GlobalArgs, SnapshotCommand, TlsFlags, help};
 
 /// Subcommands that get a client-side `--dry-run` flag. Commands such as `rebalance` define their own.
@@ -29,6 +30,8 @@ pub struct ParsedCli {
     pub dry_run: bool,
     /// Whether the command may fall back to a playground: it calls a replica, and has no address of one.
     pub may_use_playground: bool,
+    /// The sidecar whose name stands for an id. `cli` then has a placeholder.
+    pub sidecar: Option<NamedSidecar>,
 }
 
 /// Parses a command line whose first word is the program's name.
@@ -36,6 +39,14 @@ pub struct ParsedCli {
 /// # Errors
 /// Returns the text to print instead of running a command: a usage error, the help or the version.
 pub fn parse(words: Vec<OsString>) -> Result<ParsedCli, clap::Error> {
+    parse_with_ids(words.clone()).or_else(|error| {
+        let Some(sidecar) = NamedSidecar::find(&error, words) else { return Err(error) };
+        let parsed = parse_with_ids(sidecar.with_id(1))?;
+        Ok(ParsedCli { sidecar: Some(sidecar), ..parsed })
+    })
+}
+
+fn parse_with_ids(words: Vec<OsString>) -> Result<ParsedCli, clap::Error> {
     let matches = help::add_to(command()).try_get_matches_from(expand_shorthands(join_node_names(words)))?;
     let path = || std::iter::successors(matches.subcommand(), |(_, matches)| matches.subcommand());
     let mut cli = Cli::from_arg_matches(&matches)?;
@@ -55,6 +66,7 @@ pub fn parse(words: Vec<OsString>) -> Result<ParsedCli, clap::Error> {
             .map_err(|why| clap::Error::raw(clap::error::ErrorKind::InvalidValue, why + "\n"))?;
     Ok(ParsedCli {
         cli,
+        sidecar: None,
         dry_run: path().any(|(_, matches)| matches!(matches.try_get_one("dry-run"), Ok(Some(true)))),
         may_use_playground: uses_replicas
             && !has_bundle

@@ -25,7 +25,7 @@ pub fn check_port_probes(evidence: &Evidence) -> Option<CheckOutcome> {
     }
     let mut states = Vec::new();
     for (state, nodes) in by_state {
-        let Some(probe) = describe_port_probe(state) else { continue };
+        let Some(probe) = describe_port_probe(state, false) else { continue };
         let what = format!("{}: {}", name_datanodes(&nodes), probe.meaning);
         // The condition `port_unreachable` already warns of an unreachable port.
         if let Some(advice) = probe.advice.filter(|_| probe.slows_failover && state != "unreachable") {

@@ -45,10 +45,12 @@ struct NodePage {
 impl NodePage {
     fn render(&self, format: Format, now_ms: u64) -> String {
         let mut lines = row_details(&self.node, now_ms);
+        lines.sort_by_key(|(title, _)| *title != "SIDECAR");
+        let is_sidecar = lines.first().is_some_and(|(title, _)| *title == "SIDECAR");
         // Show the port probe last, with its explanation.
         lines.retain(|(title, _)| *title != "PORT PROBE");
         if let Some(value) = &self.node.port_probe {
-            let probe = describe_port_probe(value);
+            let probe = describe_port_probe(value, is_sidecar);
             let sentences = probe.iter().flat_map(|probe| std::iter::once(probe.meaning).chain(probe.advice));
             let text = std::iter::once(format!("{}.", cell(value))).chain(sentences.map(str::to_owned));
             lines.push(("PORT PROBE", text.collect::<Vec<_>>().join(" ")));

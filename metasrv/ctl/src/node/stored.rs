@@ -182,7 +182,7 @@ impl Row for RegionStats {
         column!("REGION", region_id),
         column!("EPOCH", epoch),
         column!("ROLE", role),
-        column!("ENGINE", engine),
+        Column { title: "ENGINE", visibility: Visibility::Always, cell: |row, _| cell(&row.engine) },
         column!("READS", rcus),
         column!("WRITES", wcus),
         column!("BYTES", approximate_bytes),

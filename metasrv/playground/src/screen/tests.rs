@@ -24,6 +24,7 @@ fn snapshot() -> Snapshot {
         regions: Some((8, 12)),
         replicas_up: (2, 3),
         datanodes_connected: (2, 3),
+        sidecars: 2,
         rows: vec![
             row("e1", "etcd", ChildState::Up, "", None),
             row("m1", "metasrv", ChildState::Killed, "", None),
@@ -122,7 +123,7 @@ fn elsewhere_it_is_one_line() {
     let mut snapshot = snapshot();
     assert_eq!(
         line(&snapshot),
-        "  +12.3s  leader m2 (term 3), 2/3 replicas up, 2/3 datanodes connected, regions writable 8/12, \
+        "  +12.3s  leader m2 (term 3), 2/3 replicas up, 2/3 datanodes connected, 2 sidecars, regions writable 8/12, \
          3.0 heartbeats/s"
     );
     let before = change_key(&snapshot);

@@ -1,14 +1,22 @@
 //! Builds the parts that the texts of causes share.
 
-use metasrv_base::format::format_named;
+use metasrv_base::format::{format_named, short_name};
 use metasrv_core::id::{ClusterId, NodeId, NodeKey};
 use metasrv_leader::Node;
 
-/// Names a datanode with its host and address, as in `datanode 3 (host-a, 127.0.0.1:4001)`.
+/// Names a datanode with its host and address, as in `datanode 3 (host-a, 127.0.0.1:4001)`. A sidecar's name
+/// comes first.
 pub fn describe_node(key: &NodeKey, node: &Node) -> String {
+    if let Some(name) = node.sidecar_name() {
+        return format!(
+            "{} ({}, {})",
+            short_name(&name, key.id.0),
+            name_nodes(key.cluster, &[key.id]),
+            node.addr
+        );
+    }
     let host = [&*node.host, &*node.hostname].into_iter().find(|host| !host.is_empty());
-    let host =
-        node.sidecar_name().or(host.map(str::to_owned)).map_or_else(String::new, |host| format!("{host}, "));
+    let host = host.map_or_else(String::new, |host| format!("{host}, "));
     format!("{} ({host}{})", name_nodes(key.cluster, &[key.id]), node.addr)
 }
 

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use metasrv_base::format::{format_count, format_list};
+use metasrv_base::format::{format_count, format_list, short_name, sidecar_name};
 use metasrv_core::balance::{Obstacle, Plan, Shortfall};
 use metasrv_core::id::NodeId;
-use metasrv_core::placement::{Candidate, Exclusion, Load};
+use metasrv_core::placement::{Candidate, Exclusion, Load, Reach};
 use metasrv_core::time::BootTime;
 
 use super::members::{Absence, Members};
@@ -22,6 +22,7 @@ pub fn left_out(
     is_requested: bool,
     now: BootTime,
 ) -> Vec<String> {
+    let mut spares: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     let mut lines: Vec<String> = plan.shortfalls.iter().map(|short| shortfall(short, survey)).collect();
     let explained: BTreeSet<NodeId> = plan.shortfalls.iter().map(|short| short.node).collect();
     let mut counts: BTreeMap<NodeId, usize> =
@@ -39,12 +40,21 @@ pub fn left_out(
         let fullest = fullest_by_storage.entry(&candidate.storage).or_insert(candidate);
         *fullest = std::cmp::max_by_key(candidate, *fullest, |it| load(it, 0));
     }
-    let overall = fullest_by_storage.values().copied().max_by_key(|it| load(it, 0));
+    let stores = fullest_by_storage.values().copied().filter(|it| !is_sidecar(it));
+    let overall = stores.max_by_key(|it| load(it, 0));
     for candidate in survey.candidates.iter().filter(|it| !explained.contains(&it.node)) {
         // A fifth is the largest difference between two datanodes that are both within 10 % of their share.
         let is_far_above = |it: &&Candidate| load(it, 0).0 > load(candidate, 1).0.saturating_mul(6) / 5;
         let own = fullest_by_storage.get(candidate.storage.as_str()).copied();
-        let Some(fullest) = own.filter(is_far_above).or(overall.filter(is_far_above)) else { continue };
+        if is_sidecar(candidate) && candidate.max_regions == 1 {
+            if count(candidate) == 0 && candidate.reach == Reach::Heard {
+                spares.entry(&candidate.storage).or_default().push(name(candidate));
+            }
+            continue;
+        }
+        // A whole pool without regions may have a mistyped storage.
+        let other = overall.filter(|_| !is_sidecar(candidate) && own.is_none_or(|it| count(it) == 0));
+        let Some(fullest) = own.filter(is_far_above).or(other.filter(is_far_above)) else { continue };
         let why = match members.absent.get(&candidate.node) {
             // A lost datanode without regions is not expected to get any.
             Some(Absence::Excluded(Exclusion::Lost)) if count(candidate) == 0 => continue,
@@ -57,7 +67,22 @@ pub fn left_out(
         lines.truncate(MAX_EXPLAINED);
         lines.push(format!("and {} with too few regions", format_count(more, "more datanode")));
     }
+    // A spare is no obstacle to a requested rebalance.
+    let spares = spares.into_iter().filter(|_| !is_requested).take(MAX_EXPLAINED);
+    lines.extend(spares.map(|(keyspace, names)| {
+        format!("keyspace {keyspace} has {}: {}", format_count(names.len(), "spare"), format_list(names))
+    }));
     lines
+}
+
+fn is_sidecar(candidate: &Candidate) -> bool {
+    candidate.keyspaces == [candidate.storage.as_str()]
+}
+
+/// Returns the short name of a sidecar.
+fn name(sidecar: &Candidate) -> String {
+    let name = sidecar_name(&sidecar.keyspaces, &sidecar.storage, [&sidecar.host, "", ""]);
+    short_name(&name.unwrap_or_default(), sidecar.node.0)
 }
 
 /// Explains why a datanode that may receive regions gets no more from the fullest one.

@@ -16,8 +16,8 @@ use crate::setup::plan::Service;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The words with which `datanode health --ready` reports another storage. No wait changes that.
-const STORAGE_CHANGED: &str = "has another storage than before";
+/// The stable code with which `datanode health --ready` reports another storage. No wait changes that.
+const STORAGE_CHANGED: &str = "[storage_changed]";
 
 /// Returns the units that are enabled with `service`.
 fn units(service: Service) -> impl Iterator<Item = &'static str> {
