@@ -9,7 +9,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use metasrv_proto::admin::supervisor_client::SupervisorClient;
 use metasrv_proto::admin::{
-    CertifyEndRequest, CertifyEndResponse, LeaveRequest, LeaveResponse, ReportStartFailureRequest,
+    CertifyCrashRequest, CertifyEndRequest, CertifyEndResponse, LeaveRequest, LeaveResponse,
+    ReportStartFailureRequest,
 };
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
@@ -74,14 +75,27 @@ impl MetaClient {
         suspect_region_ids: Vec<u64>,
         limit: Duration,
     ) -> Result<CertifyEndResponse, ClientError> {
-        let request = metasrv_proto::admin::CertifyCrashRequest { end: Some(*end), suspect_region_ids };
+        let request = CertifyCrashRequest { end: Some(*end), suspect_region_ids, ..Default::default() };
+        self.report_crash(&request, limit).await
+    }
+
+    /// Like [`MetaClient::certify_crash`], with the cause of the exit.
+    ///
+    /// # Errors
+    /// As for [`MetaClient::certify_end`].
+    #[doc(hidden)]
+    pub async fn report_crash(
+        &self,
+        request: &CertifyCrashRequest,
+        limit: Duration,
+    ) -> Result<CertifyEndResponse, ClientError> {
         let send = |mut stub: SupervisorClient<Channel>| {
             let request = request.clone();
             async move { stub.certify_crash(request).await }
         };
         let call = ExitReport { what: "certify the exit of a process", limit, send, relayed: false };
         match self.send_until_accepted(&call, |response| response.term).await {
-            Err(ClientError::Refused(_)) => self.certify_end(end, limit).await,
+            Err(ClientError::Refused(_)) => self.certify_end(&request.end.unwrap_or_default(), limit).await,
             certified => certified,
         }
     }

@@ -11,6 +11,11 @@ use crate::admin_call::{AdminCaller, Idempotency};
 use crate::client::MetaClient;
 use crate::error::ClientError;
 
+const WHAT: &str = "recover the metadata";
+
+/// Time for which a call outlasts its limit, so that the error of a single attempt can name its replica.
+const REPLY_GRACE: Duration = Duration::from_millis(100);
+
 impl MetaClient {
     /// Sets the installation that this node belongs to, unless one is known already. Call it before the first request.
     #[doc(hidden)]
@@ -51,7 +56,15 @@ pub(crate) async fn recover(
     caller: &AdminCaller,
     request: &RecoverRequest,
 ) -> Result<RecoverResponse, ClientError> {
-    const WHAT: &str = "recover the metadata";
+    let attempts = tokio::time::timeout(caller.limit + REPLY_GRACE, try_replicas(caller, request));
+    let why = "no replica has responded".to_owned();
+    attempts.await.unwrap_or(Err(ClientError::TimedOut { what: WHAT, after: caller.limit, why }))
+}
+
+async fn try_replicas(
+    caller: &AdminCaller,
+    request: &RecoverRequest,
+) -> Result<RecoverResponse, ClientError> {
     let call = |channel| async move {
         let stub = Stub::new(caller.client.config().trace.wrap_channel(channel));
         let mut stub = stub.max_decoding_message_size(caller.max_message_bytes());

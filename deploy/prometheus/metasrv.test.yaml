@@ -535,6 +535,19 @@ tests:
       - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
         eval_time: 11m
         exp_samples: [{labels: '{alertname="MetasrvPortUnreachable"}', value: 1}]
+  - name: an application keeps exiting
+    interval: 15s
+    input_series:
+      - {series: 'metasrv_leader{job="metasrv",instance="a:3003"}', values: '1x200'}
+      - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="crash_loop"}', values: '0x23 1x80'}
+      - {series: 'metasrv_crash_loop_exits{job="metasrv",instance="a:3003",keyspace="jobs",exit_code="1"}', values: '_x24 3x80'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 5m
+        exp_samples: []
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 8m
+        exp_samples: [{labels: '{alertname="MetasrvCrashLoop"}', value: 1}]
   - name: the condition requests_fail lasts
     interval: 15s
     input_series:

@@ -189,12 +189,18 @@ impl Authorizer {
         node: &NodeKey,
     ) -> Result<Option<&'a str>, Status> {
         let identity = peer.0.as_deref().filter(|_| node.role == Role::Datanode && self.refusals.is_some());
-        let mut keyspaces =
-            identity.into_iter().flat_map(|identity| identity.sidecar_keyspaces(node.cluster.0));
-        match keyspaces.find(|keyspace| automatic_id::belongs_to(node.id, keyspace)) {
-            Some(keyspace) => Ok(Some(keyspace)),
-            None => self.require_node(peer, node).map(|()| None),
+        let keyspaces =
+            || identity.into_iter().flat_map(|identity| identity.sidecar_keyspaces(node.cluster.0));
+        if let Some(keyspace) = keyspaces().find(|keyspace| automatic_id::belongs_to(node.id, keyspace)) {
+            return Ok(Some(keyspace));
         }
+        self.require_node(peer, node).map(|()| None).map_err(|refusal| match keyspaces().next() {
+            Some(permitted) if automatic_id::has_form(node.id) => Status::permission_denied(format!(
+                "the client certificate permits only a sidecar of keyspace {permitted}, and this one has another \
+                 --keyspace. Correct that, or get its certificate with `metactl cert issue --role sidecar`"
+            )),
+            _ => refusal,
+        })
     }
 
     /// Allows operators, and the sidecars of this keyspace. Returns whether the client is only a sidecar.

@@ -143,6 +143,8 @@ metrics! {
              knows the leader reports 0 for every verdict.";
         conditions: IntGaugeVec ["condition": CONDITION] "metasrv_conditions"
             "Number of active conditions (faults) of each kind that this replica has detected.";
+        crash_loops: IntGaugeVec ["keyspace": KEYSPACE, "exit_code": EXIT_CODE] "metasrv_crash_loop_exits"
+            "Exits in a row of an application that has the condition `crash_loop`. Absent for any other.";
         log_lines_dropped: IntCounter [] "metasrv_log_lines_dropped_total"
             "Log lines that this replica dropped, because its stderr was not read in time.";
     }

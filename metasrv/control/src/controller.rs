@@ -179,8 +179,13 @@ impl Drop for GaugeReset {
     fn drop(&mut self) {
         self.0.metrics().reset_leader_gauges();
         self.0.metrics().lane_nodes.set(0);
-        for kind in [Kind::KeyspaceMissing, Kind::KeyspaceMisplaced, Kind::OpeningsFail, Kind::StorageMissing]
-        {
+        for kind in [
+            Kind::KeyspaceMissing,
+            Kind::KeyspaceMisplaced,
+            Kind::CrashLoop,
+            Kind::OpeningsFail,
+            Kind::StorageMissing,
+        ] {
             self.0.metrics().found.clear_all(kind);
         }
     }

@@ -18,6 +18,11 @@ pub fn new(keyspace: &str, random: u32) -> NodeId {
     NodeId(MARK | u64::from(folded) << u32::BITS | u64::from(random))
 }
 
+/// Returns whether `id` could be an automatic id of some keyspace.
+pub fn has_form(id: NodeId) -> bool {
+    (MARK..2 * MARK).contains(&id.0)
+}
+
 /// Returns whether `id` is an automatic id of this keyspace.
 pub fn belongs_to(id: NodeId, keyspace: &str) -> bool {
     id.0 >> u32::BITS == new(keyspace, 0).0 >> u32::BITS

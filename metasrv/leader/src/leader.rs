@@ -14,6 +14,7 @@ use metasrv_store::schema::record::Versioned;
 use metasrv_store::schema::region::Region;
 
 use crate::channels::LoopHandle;
+use crate::crash_loops::CrashLoops;
 use crate::fencing::Fencing;
 use crate::followers::{Followers, PlacementTable};
 use crate::keyspaces::{KeyspaceRecords, Keyspaces};
@@ -66,6 +67,7 @@ pub struct Leader {
     opener: Opener,
     registrar: Registrar,
     reports: Reports,
+    crash_loops: CrashLoops,
     clock: Arc<dyn Clock>,
     metrics: Arc<Metrics>,
     control: LoopHandle,
@@ -89,6 +91,7 @@ impl Leader {
             opener: Opener::new(&term, &nodes, &fencing, &recovery, &quarantine),
             registrar: Registrar::new(&term, &nodes, &fencing, &quarantine, &routes),
             reports: Reports::new(&term, &nodes, &fencing, &recovery, &pacing, &keyspaces),
+            crash_loops: CrashLoops::new(&term.metrics),
             nodes,
             fencing,
             followers,
@@ -119,6 +122,11 @@ impl Leader {
     /// Returns the table of all known nodes, connected or not.
     pub fn nodes(&self) -> &NodeTable {
         &self.nodes
+    }
+
+    /// Returns the recent exits of sidecars' applications.
+    pub fn crash_loops(&self) -> &CrashLoops {
+        &self.crash_loops
     }
 
     /// Returns the state of fencing mode.

@@ -4,6 +4,7 @@
 //! This crate is internal to metasrv, and its API may change with any commit.
 
 mod channels;
+mod crash_loops;
 mod fencing;
 mod followers;
 mod keyspaces;
@@ -27,6 +28,7 @@ pub use channels::{
     ControlError, LeaderRequest, LoopHandle, MAX_TICK_GAP, NodeScheduling, QUEUE_CAPACITY, Reply, answer,
     call,
 };
+pub use crash_loops::{Crash, CrashLoops};
 pub use fencing::{Fencing, FencingMode, FencingPlan, NotAdmitted};
 pub use followers::{
     FollowerReply, FollowerSelection, Followers, Placement, PlacementChange, PlacementTable,

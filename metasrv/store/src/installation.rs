@@ -219,6 +219,7 @@ impl InstallationTracker {
             Some(garbage) if garbage.record.installation == 0 => Err(self.report_missing(known, stored)),
             Some(there) if asked && !there.is_settled => written(there.record.installation),
             Some(there) if known == 0 || known == there.record.installation || there.is_settled => {
+                self.state().replaced = there.record.replaces;
                 Ok(InstallationState::Existing(there.record.installation))
             }
             _ => Err(self.report_missing(known, stored)),

@@ -776,6 +776,15 @@ pub struct CertifyCrashRequest {
     /// The regions for which the process was running a call when it exited. At most 1,024.
     #[prost(uint64, repeated, tag = "2")]
     pub suspect_region_ids: ::prost::alloc::vec::Vec<u64>,
+    /// The cause, if a sidecar's application has failed. The leader keeps the first 300 characters.
+    #[prost(string, tag = "3")]
+    pub why: ::prost::alloc::string::String,
+    /// Time since the start of the application.
+    #[prost(uint64, tag = "4")]
+    pub age_ms: u64,
+    /// The sidecar's keyspace. Sidecars of 6167c3c and before send none of these three fields.
+    #[prost(string, tag = "5")]
+    pub keyspace: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CertifyEndResponse {

@@ -36,6 +36,7 @@ const DISCARDING: [&str; 9] = [
 /// Returns the alert that fires for a condition, if any. The alert's name is its heading in the runbook.
 fn alert(kind: Kind) -> Option<&'static str> {
     match kind {
+        Kind::CrashLoop => Some("MetasrvCrashLoop"),
         Kind::StorageDown => Some("MetasrvStorageDown"),
         Kind::NodeImpaired => Some("MetasrvNodeImpaired"),
         Kind::WritesStuck => Some("MetasrvWritesStuck"),
@@ -66,6 +67,7 @@ fn background(kind: Kind) -> &'static str {
         Kind::KeyspaceMissing | Kind::KeyspaceMisplaced => {
             "[The sidecar's keyspace](../build/sidecar.md#the-keyspace)"
         }
+        Kind::CrashLoop => "[Health and rollouts](../build/sidecar.md#health-and-rollouts)",
         Kind::DuplicateNodeId | Kind::StartFailed => "[Maintenance](../operate/maintenance.md)",
         Kind::DuplicateReplicaName | Kind::UnreachableAddress => "[Configuration](configuration.md)",
         Kind::ReplicaTooOld | Kind::LeaseBoundDatanodes => {

@@ -107,13 +107,20 @@ spec:
             description: 'If a datanode dies now, its regions stay without a writer. Run `metactl failover show`.'
             runbook_url: docs/runbook.md#metasrvfailoverspaused
         - alert: MetasrvConditionBad
-          expr: 'max by (job, namespace, cluster, env, installation, condition) (metasrv_conditions{condition!~"duplicate_replica_name|replica_too_old|storage_not_named|etcd_version|start_failed|stale_addresses|storage_changed|storage_copied|keyspace_spans_storages|no_successor|outside_zones|port_unreachable|node_impaired|writes_stuck|storage_down|fleet_uneven|balance_blocked|lease_bound_datanodes|sharding_fails|restore_unconfirmed|followers_missing|followers_unsupported|requests_fail|region_quarantined|etcd_member_down|etcd_growing|certificate_expires|name_lookup_slow|store_limits|leader_overloaded"}) > 0'
+          expr: 'max by (job, namespace, cluster, env, installation, condition) (metasrv_conditions{condition!~"duplicate_replica_name|replica_too_old|storage_not_named|etcd_version|start_failed|stale_addresses|storage_changed|storage_copied|keyspace_spans_storages|no_successor|outside_zones|port_unreachable|node_impaired|writes_stuck|storage_down|fleet_uneven|balance_blocked|lease_bound_datanodes|sharding_fails|restore_unconfirmed|followers_missing|followers_unsupported|requests_fail|region_quarantined|etcd_member_down|etcd_growing|certificate_expires|name_lookup_slow|store_limits|leader_overloaded|crash_loop"}) > 0'
           for: 1m
           labels: {severity: critical}
           annotations:
             summary: 'A replica has detected a fault: {{ $labels.condition }}.'
             description: 'Run `metactl status` for the details and the fix.'
             runbook_url: docs/runbook.md#metasrvconditionbad
+        - alert: MetasrvCrashLoop
+          expr: 'max by (job, namespace, cluster, env, installation, keyspace, exit_code) (metasrv_crash_loop_exits) > 0'
+          labels: {severity: critical}
+          annotations:
+            summary: 'The application of keyspace {{ $labels.keyspace }} keeps exiting, with code {{ $labels.exit_code }}.'
+            description: 'Run `metactl status` for the cause, and read the log of a sidecar.'
+            runbook_url: docs/runbook.md#metasrvcrashloop
         - alert: MetasrvHeartbeatsRefused
           expr: 'sum by (job, namespace, cluster, env, installation, reason) (rate(metasrv_heartbeat_refused_total[5m])) > 0.1'
           for: 5m

@@ -202,6 +202,9 @@ causes! {
     Quarantined in "nodes", datanode_with(&["regions", "waiting", "room", "openings_fail", "region_quarantined"]) => {
         /// A region fails on several datanodes.
         FailsEverywhere: "Fix the quoted error. Then retry.", "metactl region retry {regions}";
+        /// The datanodes refuse a region, because their storage has data that the metadata lacks.
+        NeedsRecovery: "Rebuild the metadata from the storage. The command shows its plan, and asks first.",
+            "metactl recover";
         /// Datanodes die while they open a region.
         KillsDatanodes: "Find out why the datanodes died: check their logs, and whether the region fits into their \
             memory. Then retry.", "metactl region retry {regions}";

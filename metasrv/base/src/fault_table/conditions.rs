@@ -275,6 +275,10 @@ kinds! {
         "keyspace of an application is on another storage"
         "A region never leaves its storage. Give the application another keyspace. If this one holds no data that \
          you need, you can instead replace it while the application runs (docs/runbook.md#give-up-data).";
+    /// The application of a keyspace's sidecars has exited three times in a row, each within six minutes of the last.
+    CrashLoop = "crash_loop" Bad
+        "application keeps exiting"
+        "Read the log of a sidecar, and fix the application or roll it back. The restarts go on meanwhile.";
     /// A member of etcd does not respond, while others do. One more failure may cost etcd its majority.
     EtcdMemberDown = "etcd_member_down" Warning
         "etcd member does not respond"

@@ -29,6 +29,11 @@ pub(super) const VERDICT: Values = Listed(&[
 
 pub(super) const CONDITION: Values = Described("The name of a condition, such as `storage_down`.");
 
+pub(super) const KEYSPACE: Values = Described("The name of a keyspace.");
+
+pub(super) const EXIT_CODE: Values =
+    Described("The application's last exit code, or 128 plus the number of a signal.");
+
 pub(super) const ROLE: Values = Listed(&[
     ("datanode", "A process that holds regions."),
     ("frontend", "A client that routes keys to datanodes."),

@@ -124,6 +124,7 @@ impl Metrics {
         self.set_write_health_gauges(0, 0, 0);
         self.set_capacity_gauges(0, 0.0, Some(0));
         self.set_follower_gauges(&Census::default());
+        self.crash_loops.reset();
         self.follower_lag.set(0.0);
         self.regions.set(0);
     }

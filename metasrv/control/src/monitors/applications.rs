@@ -59,6 +59,7 @@ impl ApplicationMonitor {
         }
         self.known = known;
         (self.earliest_at, self.due_at) = (now + MIN_INTERVAL + cx.walk_gap() * 10, now + IDLE_INTERVAL);
+        cx.leader.crash_loops().review(|name| self.known.values().any(|it| it.name == name), now);
         let applications = find_applications(cx, now);
         let names = applications.keys().map(|(name, _)| name.as_str()).collect();
         let problems = self.keyspaces.check(&cx.leader, &self.known, names, now);

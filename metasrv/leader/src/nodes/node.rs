@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use metasrv_core::automatic_id;
 use metasrv_core::detector::Heartbeats;
 use metasrv_core::failover::ExitProof;
 use metasrv_core::id::{Epoch, Incarnation, NodeKey, RegionId, Term};
@@ -303,14 +304,18 @@ impl Node {
     }
 
     /// Returns whether `key` has an automatic id, so that no later process continues this node. Such a datanode
-    /// reports the name of its keyspace as its storage.
+    /// reports the name of its keyspace as its storage. If only a lease record or a procedure is left of it, the form of its
+    /// id decides.
     pub fn is_automatic(&self, key: &NodeKey) -> bool {
-        !self.storage.is_empty() && metasrv_core::automatic_id::belongs_to(key.id, &self.storage)
+        match self.storage.is_empty() {
+            true => self.holder.current().is_none() && automatic_id::has_form(key.id),
+            false => automatic_id::belongs_to(key.id, &self.storage),
+        }
     }
 
     /// Returns the keyspace of `key`, if it has an automatic id on this node's storage.
     pub fn sidecar_keyspace(&self, key: &NodeKey) -> Option<Arc<str>> {
-        self.is_automatic(key).then(|| Arc::clone(&self.storage))
+        (self.is_automatic(key) && !self.storage.is_empty()).then(|| Arc::clone(&self.storage))
     }
 
     /// Returns whether the datanode is known to be a sidecar: it has an automatic id, or has reported its calls.

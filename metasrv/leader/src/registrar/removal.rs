@@ -105,9 +105,11 @@ impl Registrar {
         let _serial = self.routes.lock().await;
         let (listening, now) = (self.nodes.silence_clock(), self.clock.now());
         let is_gone = |node: &Node| {
-            node.regions.is_empty()
-                && !node.recording
-                && (node.is_dead() || matches!(self.nodes.health(node, &listening, now), Health::Lost { .. }))
+            // A process that was just recorded counts as lost until its first heartbeat.
+            let is_joining = node.heartbeats.is_none()
+                && node.balance_history.joined_at.is_some_and(|at| now.since(at) < listening.lease());
+            let is_lost = matches!(self.nodes.health(node, &listening, now), Health::Lost { .. });
+            node.regions.is_empty() && !node.recording && (node.is_dead() || (is_lost && !is_joining))
         };
         departed.iter().for_each(|key| self.nodes.clear_unserved(key));
         let taken: Vec<(NodeKey, Box<Node>)> =

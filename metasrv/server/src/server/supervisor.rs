@@ -12,13 +12,15 @@
 mod relay;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use metasrv_base::authorization::peer;
 use metasrv_base::conditions::Kind;
 use metasrv_control::ActiveLeader;
+use metasrv_core::automatic_id;
 use metasrv_core::health_verdict::Contact;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId};
-use metasrv_leader::ControlError;
+use metasrv_leader::{ControlError, Crash};
 use metasrv_proto::admin::certify_end_request::How;
 use metasrv_proto::admin::supervisor_server::Supervisor;
 use metasrv_proto::admin::{
@@ -34,6 +36,9 @@ use relay::LeaveRelay;
 
 /// Maximum number of regions in a `CertifyCrashRequest`.
 const MAX_SUSPECTS: usize = 1_024;
+
+/// Length at which a sidecar's description of an exit is cut.
+const MAX_WHY_CHARS: usize = 300;
 
 /// Implements the `Supervisor` gRPC service.
 pub struct SupervisorService {
@@ -56,7 +61,7 @@ impl SupervisorService {
     async fn certify(
         &self,
         request: &CertifyEndRequest,
-        suspects: Option<&[u64]>,
+        crash: Option<&CertifyCrashRequest>,
     ) -> Result<CertifyEndResponse, Status> {
         check_process_id(request.node_id, request.incarnation_nonce)?;
         let Some(how) = &request.how else {
@@ -64,11 +69,14 @@ impl SupervisorService {
         };
         let leader = leader_for_installation(&self.shared, request.installation)?;
         let node = NodeKey::datanode(ClusterId(request.cluster_id), NodeId(request.node_id));
-        let how = match how {
-            How::ExitCode(code) => format!("exit code {code}, reported by its supervisor"),
-            How::Signal(signal) => format!("signal {signal}, reported by its supervisor"),
+        let (code, mut how) = match how {
+            How::ExitCode(code) => (*code, format!("exit code {code}, reported by its supervisor")),
+            How::Signal(signal) => {
+                (signal.saturating_add(128), format!("signal {signal}, reported by its supervisor"))
+            }
         };
-        if let Some(suspects) = suspects {
+        if let Some(crash) = crash {
+            let suspects = &crash.suspect_region_ids;
             if suspects.len() > MAX_SUSPECTS {
                 return Err(Status::invalid_argument(format!(
                     "suspect_region_ids: must have at most {MAX_SUSPECTS} ids"
@@ -79,6 +87,16 @@ impl SupervisorService {
                 request.incarnation_nonce,
                 suspects.iter().copied().map(RegionId).collect(),
             );
+            let why: String = crash.why.chars().take(MAX_WHY_CHARS).collect();
+            how.extend((!why.is_empty()).then(|| format!(": {why}")));
+            if let Some(keyspace) = crashed_keyspace(&leader, &node, crash) {
+                let (nonce, age) = (request.incarnation_nonce, Duration::from_millis(crash.age_ms));
+                leader.crash_loops().record(
+                    &keyspace,
+                    Crash { nonce, age, code, why },
+                    self.shared.clock.now(),
+                );
+            }
         }
         let ended = leader
             .registrar()
@@ -99,6 +117,18 @@ impl SupervisorService {
         self.relay.mark_accepted(request, response.term);
         Ok(response)
     }
+}
+
+/// Returns the keyspace of a sidecar whose application has exited without being asked to, if that keyspace exists.
+fn crashed_keyspace(leader: &ActiveLeader, node: &NodeKey, crash: &CertifyCrashRequest) -> Option<String> {
+    let known = leader.nodes().get(node).map(|it| (it.storage.to_string(), it.is_leaving || it.is_dead()));
+    let keyspace = match known {
+        _ if crash.why.is_empty() && !crash.keyspace.is_empty() => return None,
+        Some((storage, has_ended)) if !storage.is_empty() => (!has_ended).then_some(storage)?,
+        // The application has failed before the sidecar could join.
+        _ => automatic_id::belongs_to(node.id, &crash.keyspace).then(|| crash.keyspace.clone())?,
+    };
+    leader.keyspaces().ready_keyspaces().values().any(|it| it.name == keyspace).then_some(keyspace)
 }
 
 /// Applies a datanode's stop notice. Fails unless this replica leads.
@@ -168,7 +198,7 @@ impl Supervisor for SupervisorService {
         let end = request.get_ref().end.unwrap_or_default();
         let node = NodeKey::datanode(ClusterId(end.cluster_id), NodeId(end.node_id));
         self.shared.admission.require_node_or_sidecar(&peer(&request), &node)?;
-        let result = self.certify(&end, Some(&request.get_ref().suspect_region_ids)).await;
+        let result = self.certify(&end, Some(request.get_ref())).await;
         grpc_status::count_and_respond(&self.shared, "certify_end", result)
     }
 

@@ -52,7 +52,12 @@ impl QuarantinedRegions {
                 example.describe(now)
             ),
         };
-        let situation = if example.is_crash { Situation::KillsDatanodes } else { Situation::FailsEverywhere };
+        let situation = match example.is_crash {
+            true => Situation::KillsDatanodes,
+            // No retry helps if the quoted error names this cure.
+            false if text.contains("`metactl recover`") => Situation::NeedsRecovery,
+            false => Situation::FailsEverywhere,
+        };
         let ids: Vec<String> = ids.iter().map(RegionId::to_string).collect();
         Some(Cause {
             until_ms: example.retry_at.map_or(0, |at| wall_clock_after(at.since(now))),

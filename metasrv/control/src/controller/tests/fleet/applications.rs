@@ -18,6 +18,17 @@ async fn assert_fault(world: &World, fault: Option<Kind>) {
     assert_eq!(obstacle.is_empty(), fault.is_none(), "{obstacle}");
 }
 
+/// A lease record or a stored migration can outlive a sidecar, and gives the next leader an entry without a storage.
+#[tokio::test(start_paused = true)]
+async fn the_remains_of_a_sidecar_leave_the_node_table() {
+    let world = World::new(Installation::New, [Spec::default()]).await;
+    let remains = [key(metasrv_core::automatic_id::new("jobs", 7).0), key(9)];
+    sleep(30).await;
+    remains.iter().for_each(|key| drop(world.leader().nodes().entry(*key).or_default()));
+    sleep(5).await;
+    assert_eq!(remains.map(|key| world.leader().nodes().contains_key(&key)), [false, true]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn an_application_is_ready_only_while_its_keyspace_is_on_its_storage() {
     let mut world = World::new(Installation::New, [Spec::default()]).await;
