@@ -3,6 +3,7 @@
 //! `guarantees` and `streams` test each guarantee of docs/build/sidecar.md. The deep suite `system` runs each again without its
 //! rule. `applications` runs the servers in `tests/applications/`, whose dependencies `make applications` installs.
 //! `transparency` generates exchanges, and compares them with and without sidecars. `crowds` tries to exhaust them.
+//! `supervision` tests the sidecar as a parent process.
 
 mod applications;
 mod cluster;
@@ -11,6 +12,7 @@ mod guarantees;
 mod healing;
 mod mistakes;
 mod streams;
+mod supervision;
 mod transparency;
 
 use std::time::Duration;

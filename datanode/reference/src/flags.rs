@@ -275,14 +275,23 @@ const SIDECAR_ONLY: &[Setting] = &[
         "hang-timeout",
         "DURATION",
         Some("5s"),
-        "Kill the application if it does not respond for this long, after any request's time limit. 0s means never",
+        "Kill the application if it does not respond for this long, after any request's time limit. Unless this is \
+         given, a server without --work always gets --call-timeout first. 0s means never",
+    ),
+    setting(
+        "ping-path",
+        "PATH",
+        None,
+        "The application's health check, such as /healthz. The sidecar joins once a GET has a status below 400, and \
+         later failures count as failed calls [default: any response to the hook ping]",
     ),
     setting("start-timeout", "DURATION", Some("60s"), "Time limit for the application's first response"),
     setting(
         "shutdown-timeout",
         "DURATION",
         Some("8s"),
-        "Time limit for moving the regions away and stopping the application after SIGTERM",
+        "Time limit for moving the regions away and stopping the application after SIGTERM. With --while-owner, the \
+         program has this time in each planned hand-over",
     ),
     setting("node-id", "N", None, "Id of this sidecar, unique in its cluster [default: an automatic id]"),
     setting(

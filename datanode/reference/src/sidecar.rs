@@ -10,7 +10,8 @@ use std::time::{Duration, SystemTime};
 use clap::Args;
 use datanode::shard::http::Listener;
 use datanode::{NodeInfo, end_with_parent};
-use datanode_sidecar::{Config, KeySource, Ports, RoutePattern, Rule};
+use datanode_sidecar::{Config, KeySource, Ports, RoutePattern, Rule, parse_ping_path};
+use futures_util::FutureExt as _;
 use metasrv_client::{MetaClient, MetaClientConfig, Role, parse_address};
 use metasrv_core::{automatic_id, keyspace};
 use metasrv_settings::{address, log_filter, value};
@@ -76,6 +77,8 @@ impl LaunchOptions {
         if let Some(Err(error)) = self.parent.map(end_with_parent) {
             return error.to_string().into();
         }
+        // A terminal must not stop the application, nor send it Ctrl-C before its regions have left.
+        let _ = rustix::process::setsid();
         // The application would inherit this program's setting.
         let _ = rustix::thread::disable_transparent_huge_pages(false);
         let program = self.command.first().cloned().unwrap_or_default();
@@ -139,6 +142,8 @@ impl SidecarOptions {
         let tls = DatanodeTls::read(&mut reader, None);
         (client.cluster_id, client.tls) =
             (reader.get("cluster-id", value::number).unwrap_or_default(), tls.client);
+        let host = reader.text("host").unwrap_or_else(|| crate::describe_this_process().hostname);
+        client.trace = std::mem::take(&mut client.trace).with_actor(&format!("{name}@{host}"));
         let client = MetaClient::try_new(client).map_err(|error| vec![error.to_string()])?;
 
         let mut config = Config::new(
@@ -214,6 +219,8 @@ fn read_config(reader: &mut Reader, config: &mut Config) {
         _ => timeout(second)(text).map_err(|rule| format!("{rule}, or 0s")),
     };
     config.hang_timeout = reader.get("hang-timeout", hang_timeout).unwrap_or_default();
+    config.may_compute = !config.has_work && !reader.is_given("hang-timeout");
+    config.ping_path = reader.get("ping-path", parse_ping_path);
     let process = crate::describe_this_process();
     config.info = NodeInfo {
         zone: reader.get("zone", options::label).unwrap_or_default(),
@@ -253,7 +260,11 @@ pub async fn run(settings: Settings) -> Result<(u8, Option<String>), CommandFail
         None => Listener::plain(tcp),
     };
     let public = match public_addr {
-        Some(addr) => Some(port::listen(addr, "--public-addr").await?),
+        // Binding now shows a mistake before the application starts.
+        Some(addr) => {
+            drop(port::listen(addr, "--public-addr").await?);
+            Some(port::listen(addr, "--public-addr").boxed())
+        }
         None => None,
     };
     let status = match http_addr {

@@ -166,6 +166,13 @@ impl App {
         self.send_with(&self.hooks, None, request).await
     }
 
+    /// Requests a path of the application's own. It gets no token.
+    pub async fn get(&self, path: PathAndQuery) -> Result<Response, CallError> {
+        let mut request = Request::new(Body::empty());
+        *request.uri_mut() = path.into();
+        self.send_with(&self.hooks, None, request).await
+    }
+
     /// Like [`App::call`], and reads the response. Its body is `None` if it exceeds [`MAX_HOOK_BYTES`].
     pub async fn call_hook(
         &self,

@@ -4,6 +4,7 @@
 //! raises the term by [`RESTORE_TERM_MARGIN`] or changes the installation. A keyspace that disappears in any other way was
 //! dropped by an operator.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use datanode::{ClientError, RegionAliveKeeper};
@@ -14,6 +15,7 @@ use metasrv_proto::admin::{CreateKeyspaceRequest, ListKeyspacesResponse};
 use tokio::time::{Instant, sleep};
 
 use crate::Config;
+use crate::regions::Host;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -55,7 +57,8 @@ impl State {
 }
 
 /// Runs until it is dropped. Call this after metasrv has accepted the sidecar, so that new regions go to its storage.
-pub(crate) async fn maintain(config: &Config, keeper: &RegionAliveKeeper) {
+pub(crate) async fn maintain(host: &Host, keeper: &RegionAliveKeeper) {
+    let config = &host.config;
     let (name, keyspaces) = (config.keyspace.as_str(), config.client.keyspaces());
     let era = || (config.client.installation(), config.client.highest_term());
     let mut request = config.initial_regions.map(|regions| CreateKeyspaceRequest {
@@ -68,6 +71,7 @@ pub(crate) async fn maintain(config: &Config, keeper: &RegionAliveKeeper) {
         let (asked_in, obstacle) = (era(), keeper.readiness_obstacle());
         match keyspaces.show(name).await {
             Ok(shown) => {
+                host.has_one_region.store(shown.routes.len() == 1, Ordering::Relaxed);
                 if let Some(copy) = copy_request(config, shown) {
                     (request, state) = (Some(copy), State::Seen(asked_in));
                     let refresh_at = Instant::now() + REFRESH_INTERVAL;

@@ -22,6 +22,7 @@ mod local;
 mod outcome;
 mod owner;
 mod path;
+mod processes;
 mod proxy;
 mod refusal;
 mod region;
@@ -33,10 +34,12 @@ mod work;
 
 use std::time::Duration;
 
+use axum::http::uri::PathAndQuery;
 use datanode::{MetaClient, NodeInfo};
 
 pub use key::KeySource;
 pub use life::{Exit, Ports, run};
+pub use liveness::parse_ping_path;
 pub use path::RoutePattern;
 
 /// The settings of a sidecar.
@@ -74,6 +77,10 @@ pub struct Config {
     pub limits_grpc: bool,
     /// Time without a response after which the application is killed. Zero means never.
     pub hang_timeout: Duration,
+    /// Whether any silence may be a computation, and so gets `call_timeout` before `hang_timeout` begins.
+    pub may_compute: bool,
+    /// The application's own health check, which replaces the hook `ping`.
+    pub ping_path: Option<PathAndQuery>,
     /// Time limit for the application's first response.
     pub start_timeout: Duration,
     /// Time limit of a graceful shutdown.
@@ -102,6 +109,8 @@ impl Config {
             call_timeout: Duration::ZERO,
             limits_grpc: false,
             hang_timeout: Duration::ZERO,
+            may_compute: false,
+            ping_path: None,
             start_timeout: Duration::ZERO,
             shutdown_timeout: Duration::ZERO,
             without: None,
@@ -111,6 +120,11 @@ impl Config {
     /// Returns whether any request can have a key.
     pub fn routes_requests(&self) -> bool {
         !self.routes.is_empty() || !self.keys.is_empty()
+    }
+
+    /// Returns whether a planned stop ends the application before its region stops.
+    fn stops_program_first(&self) -> bool {
+        self.runs_while_owner && self.has(Rule::ProgramStopsFirst)
     }
 
     /// Returns whether the code that implements `rule` should run.
@@ -163,10 +177,12 @@ pub enum Rule {
     CancelledCallHoldsGuard,
     /// The streams of stalled clients end before the application's silence counts.
     StalledClientsEndFirst,
+    /// In a planned stop with `--while-owner`, the application ends while its lease is still renewed.
+    ProgramStopsFirst,
 }
 
 impl Rule {
-    const ALL: [Rule; 20] = [
+    const ALL: [Rule; 21] = [
         Rule::HandOverWaitsForWork,
         Rule::LateWorkKills,
         Rule::ExitIsCertified,
@@ -187,6 +203,7 @@ impl Rule {
         Rule::ChildHoldsGuard,
         Rule::CancelledCallHoldsGuard,
         Rule::StalledClientsEndFirst,
+        Rule::ProgramStopsFirst,
     ];
 
     /// Returns the rule whose variant has this name.

@@ -1,5 +1,6 @@
 //! [`run`]: starts the application, joins the cluster, and ends both together.
 
+use std::cell::{Cell, RefCell};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, ExitStatus};
@@ -15,7 +16,8 @@ use datanode::shard::KeyspaceKind;
 use datanode::shard::http::Listener;
 use datanode::{HeartbeatTask, HeartbeatTaskOptions, Incarnation, TaskEnd, new_incarnation};
 use futures_util::FutureExt as _;
-use futures_util::future::OptionFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
+use metasrv_proto::admin::CertifyCrashRequest;
 use rustix::process::Signal;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -46,6 +48,9 @@ const APP_STOP_TIME: Duration = Duration::from_secs(2);
 /// Duration of the hook `close` from which a shutdown stops moving one region at a time.
 const SLOW_CLOSE: Duration = Duration::from_millis(250);
 
+/// Time limit for reporting an application that has failed before its first response.
+const START_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+
 const JOIN_POLL: Duration = Duration::from_millis(10);
 
 /// Maximum number of running calls that the final error names.
@@ -71,16 +76,16 @@ impl From<String> for Exit {
 pub struct Ports {
     /// The port for other sidecars and for clients.
     pub advertised: Listener,
-    /// The port for clients only.
-    pub public: Option<TcpListener>,
+    /// Opens the port for clients only. While it is closed, a load balancer tries another sidecar.
+    pub public: Option<BoxFuture<'static, Result<TcpListener, String>>>,
     /// The port for `/ready` and `/metrics`.
     pub status: Option<TcpListener>,
 }
 
 /// Runs a sidecar until its application exits, or until SIGTERM, SIGINT or SIGHUP.
 ///
-/// `command` must call [`end_with_parent`](datanode::end_with_parent) before it runs the application. Use a single-threaded
-/// runtime, in a process without other children.
+/// `command` must call `setsid` and [`end_with_parent`](datanode::end_with_parent) before it runs the application. Use a
+/// single-threaded runtime, in a process without other children.
 pub async fn run(config: Config, command: Command, ports: Ports) -> Exit {
     let mut signals = match StopSignals::install() {
         Ok(signals) => signals,
@@ -103,7 +108,7 @@ pub async fn run(config: Config, command: Command, ports: Ports) -> Exit {
             _ = signals.recv() => "a second signal ended the shutdown".to_owned().into(),
         },
     };
-    sidecar.finish().await;
+    sidecar.finish(&exit).await;
     exit
 }
 
@@ -113,9 +118,13 @@ struct Sidecar {
     incarnation: Incarnation,
     forwarder: Arc<Forwarder>,
     /// The servers of the ports for clients and other sidecars.
-    servers: Vec<JoinHandle<()>>,
+    servers: RefCell<Vec<JoinHandle<()>>>,
+    /// Opens the public port, and returns its server.
+    public: Cell<Option<BoxFuture<'static, Result<JoinHandle<()>, String>>>>,
     /// Set once the heartbeats have started.
-    has_started: std::cell::Cell<bool>,
+    has_started: Cell<bool>,
+    /// Set once the sidecar stops for a reason other than a failure.
+    is_stopping: Cell<bool>,
 }
 
 async fn listen_on_loopback(port: u16) -> Result<(TcpListener, SocketAddr), String> {
@@ -141,8 +150,8 @@ impl Sidecar {
         let app = App::new(app_addr, config.has_http2, descriptors.allowance())?;
         command.env("PORT", app_addr.port().to_string()).env("METASRV_SIDECAR", format!("http://{own_addr}"));
         command.env("METASRV_HOOK_TOKEN", &app.hook_token);
-        let child =
-            Child::new(command).map_err(|error| format!("cannot supervise the application: {error}"))?;
+        let child = Child::new(command).map(Arc::new).and_then(|child| child.pass_signals().map(|()| child));
+        let child = child.map_err(|error| format!("cannot supervise the application: {error}"))?;
         let host = Arc::new(Host::new(config, app, child));
         if !host.config.runs_while_owner {
             host.start_app(&[])?;
@@ -177,23 +186,25 @@ impl Sidecar {
         let room = Room::new(&admission.budget, connections, public_connections, highest);
         let relay = Relay::new(Arc::clone(&forwarder), descriptors.allowance());
         let proxy = Arc::new(Proxy::new(Arc::clone(&host), relay, admission));
-        let open = |listener, port| {
+        if let Some(port) = status {
+            tokio::spawn(status::serve(port, status_connections, Arc::clone(&proxy), Arc::clone(&room)));
+        }
+        let open = move |listener, port| {
             let callers = if port == Port::Public { Callers::Public } else { Callers::Sidecars };
             let proxy = Arc::clone(&proxy);
             let respond = move |request| Arc::clone(&proxy).respond(request, port);
             tokio::spawn(serve_port(listener, callers, Some(Arc::clone(&room)), respond))
         };
         open(Listener::plain(own), Port::App);
-        let mut servers = vec![open(advertised, Port::Advertised)];
-        servers.extend(public.map(|tcp| open(Listener::plain(tcp), Port::Public)));
-        if let Some(port) = status {
-            tokio::spawn(status::serve(port, status_connections, proxy, room));
-        }
-        Ok(Sidecar { host, heartbeats, incarnation, forwarder, servers, has_started: false.into() })
+        let servers = vec![open(advertised, Port::Advertised)].into();
+        let public = public
+            .map(|listen| async move { Ok(open(Listener::plain(listen.await?), Port::Public)) }.boxed());
+        let (public, has_started, is_stopping) = (public.into(), false.into(), false.into());
+        Ok(Sidecar { host, heartbeats, incarnation, forwarder, servers, public, has_started, is_stopping })
     }
 
     fn close_ports(&self) {
-        self.servers.iter().for_each(JoinHandle::abort);
+        self.servers.borrow().iter().for_each(JoinHandle::abort);
     }
 
     /// Joins the cluster once the application responds. Returns after a failure of the sidecar's own, or when
@@ -204,6 +215,10 @@ impl Sidecar {
             && let Err(why) = self.host.first_response().await
         {
             return format!("the application {why}").into();
+        }
+        match OptionFuture::from(self.public.take()).await.transpose() {
+            Ok(server) => self.servers.borrow_mut().extend(server),
+            Err(why) => return why.into(),
         }
         self.has_started.set(true);
         self.heartbeats.start();
@@ -216,7 +231,7 @@ impl Sidecar {
                 addr = config.addr,
                 "the sidecar has joined the cluster"
             );
-            keyspace::maintain(config, self.heartbeats.keeper()).await;
+            keyspace::maintain(&self.host, self.heartbeats.keeper()).await;
         };
         let end = tokio::select! {
             end = self.heartbeats.ended() => end,
@@ -228,10 +243,11 @@ impl Sidecar {
             ((), end) = async { tokio::join!(join, self.kill_if_hung()) } => end,
         };
         match end {
-            TaskEnd::Superseded(why) => Exit {
-                code: EXIT_SUPERSEDED,
-                why: Some(format!("superseded by a newer process with the same --node-id: {why}")),
-            },
+            TaskEnd::Superseded(why) => {
+                self.is_stopping.set(true);
+                let why = Some(format!("superseded by a newer process with the same --node-id: {why}"));
+                Exit { code: EXIT_SUPERSEDED, why }
+            }
             TaskEnd::Failed(why) => why.into(),
             TaskEnd::Stopped => "the heartbeats have stopped".to_owned().into(),
         }
@@ -240,12 +256,21 @@ impl Sidecar {
     /// Kills the application once it stops responding. Never returns.
     async fn kill_if_hung<T>(&self) -> T {
         let Host { config, child, .. } = &*self.host;
-        if config.has(Rule::HungAppIsKilled) {
-            self.host.hangs().await;
-            if !child.is_paused() {
-                self.host.blame_oldest_call();
+        let mut is_ending = self.host.is_ending.subscribe();
+        tokio::select! {
+            biased;
+            // A server closes its port before it finishes its work.
+            _ = is_ending.wait_for(|is_ending| *is_ending) => {}
+            () = self.host.hangs(), if config.has(Rule::HungAppIsKilled) => {
+                let (is_paused, Config { hang_timeout, call_timeout, .. }) = (child.is_paused(), config);
+                if !is_paused {
+                    self.host.blame_oldest_call();
+                }
+                child.kill(match config.may_compute && !is_paused {
+                    true => format!("it did not respond for {:?} (--call-timeout and --hang-timeout)", *call_timeout + *hang_timeout),
+                    false => format!("it did not respond for {hang_timeout:?} (--hang-timeout)"),
+                });
             }
-            child.kill(format!("it did not respond for {:?} (--hang-timeout)", config.hang_timeout));
         }
         std::future::pending().await
     }
@@ -279,7 +304,8 @@ impl Sidecar {
         "the shutdown timeout expired".to_owned()
     }
 
-    /// Moves the regions away, finishes the requests in progress, and then stops the application.
+    /// Moves the regions away, finishes the requests in progress, and then stops the application. With `--while-owner`, the
+    /// application stops first.
     async fn shut_down(&self) -> Exit {
         let Host { config, child, .. } = &*self.host;
         let (began, reserve) = (Instant::now(), APP_STOP_TIME.min(config.shutdown_timeout / 2));
@@ -287,10 +313,21 @@ impl Sidecar {
             "shutting down: moving the regions to other sidecars; send a second signal to exit immediately"
         );
         self.forwarder.begin_stop();
+        self.is_stopping.set(true);
+        let mut deadline = began + config.shutdown_timeout;
+        if config.stops_program_first() {
+            self.host.is_ending.send_replace(true);
+            tokio::select! {
+                biased;
+                exit = self.crashed() => return exit,
+                () = self.host.close_all() => {}
+            }
+            deadline = deadline.max(Instant::now() + 2 * reserve);
+        }
         if self.has_started.get() && config.has(Rule::RegionsLeaveFirst) {
             let leave = async {
-                let limit = config.shutdown_timeout - reserve / 2;
-                let hurry = self.must_hurry(began + limit.saturating_sub(reserve));
+                let until = deadline - reserve / 2;
+                let (limit, hurry) = (until - Instant::now(), self.must_hurry(until - reserve));
                 let close =
                     OptionFuture::from(config.has(Rule::CloseIsBeforeReport).then(|| self.host.close_all()));
                 if let Err(error) = shutdown_with(&self.heartbeats, limit, hurry, close.map(drop)).await {
@@ -302,7 +339,7 @@ impl Sidecar {
                     self.close_ports();
                     self.forwarder.drain().await;
                 };
-                let _ = timeout_at(began + limit, finish).await;
+                let _ = timeout_at(until, finish).await;
             };
             tokio::select! {
                 biased;
@@ -312,12 +349,7 @@ impl Sidecar {
             }
         }
         self.host.is_ending.send_replace(true);
-        child.signal(Signal::TERM);
-        if timeout_at(began + config.shutdown_timeout, child.all_exited()).await.is_err() {
-            tracing::warn!(
-                "killing the application, which has not exited after SIGTERM (--shutdown-timeout)"
-            );
-        }
+        child.terminate(deadline - Instant::now()).await;
         match child.kill_all().await {
             Some(status) if status.signal() == Some(Signal::TERM.as_raw()) => Exit { code: 0, why: None },
             status => Exit { code: status.map_or(EXIT_FAILURE, exit_code), why: None },
@@ -350,7 +382,7 @@ impl Sidecar {
     }
 
     /// Kills what is left of the application, and reports its exit so that no failover waits for a lease.
-    async fn finish(&self) {
+    async fn finish(&self, exit: &Exit) {
         let Host { config, child, .. } = &*self.host;
         let calls = self.host.running_calls();
         self.heartbeats.stop();
@@ -360,11 +392,19 @@ impl Sidecar {
                 "a process of the application is still running, so the regions fail over when their leases expire"
             );
         };
-        if self.has_started.get() && config.has(Rule::ExitIsCertified) {
-            let certificate = exit_certificate(&config.client, self.incarnation, status);
-            let suspects = self.host.suspects(&calls, status);
-            if let Err(error) =
-                config.client.certify_crash(&certificate, suspects, FINAL_CERTIFY_TIMEOUT).await
+        let has_failed = !self.is_stopping.get() && exit.why.is_some();
+        if (self.has_started.get() || has_failed) && config.has(Rule::ExitIsCertified) {
+            let report = CertifyCrashRequest {
+                end: Some(exit_certificate(&config.client, self.incarnation, status)),
+                suspect_region_ids: self.host.suspects(&calls, status),
+                why: exit.why.clone().filter(|_| has_failed).unwrap_or_default(),
+                age_ms: u64::try_from(child.age().as_millis()).unwrap_or(u64::MAX),
+                keyspace: config.keyspace.clone(),
+            };
+            // Before the first heartbeat, no region waits for the report.
+            let limit = if self.has_started.get() { FINAL_CERTIFY_TIMEOUT } else { START_REPORT_TIMEOUT };
+            if let Err(error) = config.client.report_crash(&report, limit).await
+                && self.has_started.get()
             {
                 tracing::warn!(%error, "could not report the exit to metasrv; any regions fail over when their leases expire");
             }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::body::Bytes;
+use axum::http::uri::PathAndQuery;
 use datanode::internal::budget::{Account, Limit, STALL};
 use datanode::internal::{CallError, lock};
 use futures_util::StreamExt as _;
@@ -15,6 +16,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout
 
 use crate::regions::Host;
 use crate::{Config, Rule};
+
+const PING_PATH: &str = "/metasrv/v1/ping";
 
 const PING_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -35,7 +38,27 @@ struct Limits {
     call_timeout: Duration,
     /// Whether work calls may wait for the application at any time.
     has_work: bool,
+    /// Whether the application counts as busy without a call.
+    may_compute: bool,
+    /// Whether the results of pings count even without a `hang_timeout`.
+    checks_health: bool,
     ends_stalled_clients: bool,
+}
+
+/// The reason why a ping has failed.
+struct PingFailure {
+    why: String,
+    /// Whether the application has responded, and so does not hang.
+    has_responded: bool,
+}
+
+/// Parses the value of `--ping-path`.
+///
+/// # Errors
+/// The text is no absolute path.
+pub fn parse_ping_path(text: &str) -> Result<PathAndQuery, String> {
+    let path = text.parse::<PathAndQuery>().ok().filter(|it| text.starts_with('/') && it.as_str() == text);
+    path.ok_or_else(|| "must be a path, such as /healthz".to_owned())
 }
 
 /// The evidence that the application runs. A server with one thread answers no ping while it handles a request.
@@ -125,7 +148,7 @@ impl Liveness {
     /// The silence begins again, once, after stalled clients were ended.
     async fn hangs(
         &self,
-        Limits { hang_timeout, call_timeout, has_work, ends_stalled_clients }: Limits,
+        Limits { hang_timeout, call_timeout, has_work, may_compute, checks_health, ends_stalled_clients }: Limits,
         is_paused: impl Fn() -> bool,
         ping: impl AsyncFn() -> bool,
     ) {
@@ -150,8 +173,9 @@ impl Liveness {
                 (silence, unexcused, may_restart) = (Duration::ZERO, Duration::ZERO, true);
             } else {
                 silence += PING_INTERVAL;
-                let is_busy =
-                    self.busy_calls.load(Ordering::Relaxed) > 0 || self.may_be_busy.load(Ordering::Relaxed);
+                let is_busy = may_compute
+                    || self.busy_calls.load(Ordering::Relaxed) > 0
+                    || self.may_be_busy.load(Ordering::Relaxed);
                 if !is_busy || silence > call_timeout || is_paused() {
                     unexcused += PING_INTERVAL;
                 }
@@ -169,7 +193,7 @@ impl Liveness {
                 return;
             }
             // Without a time limit, a ping only shows whether a stalled client blocks the application.
-            if hang_timeout.is_zero() && self.waiting_clients(STALL).is_empty() {
+            if hang_timeout.is_zero() && !checks_health && self.waiting_clients(STALL).is_empty() {
                 self.record_progress();
             } else if answer.is_terminated() {
                 answer.set(ping().fuse());
@@ -179,55 +203,96 @@ impl Liveness {
 }
 
 impl Host {
-    async fn ping(&self) -> Result<(), String> {
-        // Some servers that know nothing of hooks drop the connection of a POST.
-        let json = self.config.has_hooks.then(|| Bytes::from_static(b"{}"));
-        match self.app.call("/metasrv/v1/ping", json).await {
-            Ok(response) => {
+    /// Sends one ping. The result of a health check also counts as that of a call.
+    async fn ping(&self) -> Result<(), PingFailure> {
+        let began = Instant::now();
+        let result = self.send_ping().await;
+        if let Some(keeper) = self.keeper().filter(|_| self.config.ping_path.is_some()) {
+            // Only `work` shows that a worker works.
+            keeper.record_check(
+                began,
+                result.as_ref().err().map(|it| it.why.as_str()),
+                !self.config.has_work,
+            );
+        }
+        result
+    }
+
+    async fn send_ping(&self) -> Result<(), PingFailure> {
+        let (addr, checked) = (self.app.addr, self.config.ping_path.as_ref());
+        let response = match checked {
+            Some(path) => self.app.get(path.clone()).await,
+            // Some servers that know nothing of hooks drop the connection of a POST.
+            None => self.app.call(PING_PATH, self.config.has_hooks.then(|| Bytes::from_static(b"{}"))).await,
+        };
+        let (why, has_responded) = match (response, checked) {
+            (Ok(response), _) => {
+                let status = response.status();
                 // A server logs an error if its client leaves early. The body may be endless.
                 let read = response.into_body().into_data_stream().for_each(|_| std::future::ready(()));
                 let _ = timeout(START_POLL, read).await;
-                Ok(())
+                let Some(path) = checked.filter(|_| status.as_u16() >= 400) else { return Ok(()) };
+                (format!("{path} returns status {status} (--ping-path)"), true)
             }
-            Err(CallError::Reset(_)) => Ok(()),
-            Err(CallError::NotSent(_)) => Err(format!(
-                "it does not listen on {}. It must serve HTTP on 127.0.0.1, at the port in the variable PORT. For a \
-                 fixed port, pass --app-port",
-                self.app.addr
-            )),
-            Err(CallError::Broken(why)) => Err(match self.app.is_http2 {
-                true => format!("its port {} does not speak HTTP/2: {why}. Omit --app-http2", self.app.addr),
-                false => format!(
-                    "its port {} does not speak HTTP/1: {why}. For gRPC, pass --app-http2. If it accepts only GET, pass \
-                     --no-hooks",
-                    self.app.addr
+            (Err(CallError::Reset(_)), None) => return Ok(()),
+            (Err(CallError::Reset(why)), Some(path)) => {
+                (format!("{path} was reset: {why} (--ping-path)"), true)
+            }
+            (Err(CallError::NotSent(_)), _) => (
+                format!(
+                    "it does not listen on {addr}. It must serve HTTP on 127.0.0.1, at the port in the variable PORT. \
+                     For a fixed port, pass --app-port"
                 ),
-            }),
-        }
+                false,
+            ),
+            (Err(CallError::Broken(why)), _) if self.app.is_http2 => {
+                (format!("its port {addr} does not speak HTTP/2: {why}. Omit --app-http2"), false)
+            }
+            (Err(CallError::Broken(why)), _) => (
+                format!(
+                    "its port {addr} does not speak HTTP/1: {why}. For gRPC, pass --app-http2. If it accepts only GET, \
+                     pass --no-hooks"
+                ),
+                false,
+            ),
+        };
+        Err(PingFailure { why, has_responded })
     }
 
-    /// Waits for the application's first response. The error says why there was none in time.
+    /// Waits for the application's first good response. The error says why there was none in time.
     pub async fn first_response(&self) -> Result<(), String> {
         let (began, limit, mut notice) = (Instant::now(), self.config.start_timeout, Some(START_NOTICE));
         loop {
-            let why = match timeout_at(began + limit + PING_INTERVAL, self.ping()).await {
+            let (why, pause) = match timeout_at(began + limit + PING_INTERVAL, self.ping()).await {
                 Ok(Ok(())) => {
                     self.has_responded.send_replace(true);
                     return Ok(());
                 }
-                Ok(Err(why)) => why,
-                Err(_) => format!(
-                    "it accepts connections on {}, but does not respond to /metasrv/v1/ping",
-                    self.app.addr
-                ),
+                // A health check may be expensive.
+                Ok(Err(failure)) => {
+                    (failure.why, if failure.has_responded { PING_INTERVAL } else { START_POLL })
+                }
+                Err(_) => {
+                    let path = self.config.ping_path.as_ref().map_or(PING_PATH, PathAndQuery::as_str);
+                    (
+                        format!(
+                            "it accepts connections on {}, but does not respond to {path}",
+                            self.app.addr
+                        ),
+                        START_POLL,
+                    )
+                }
             };
             if began.elapsed() >= limit {
                 return Err(format!("did not start within {limit:?} (--start-timeout): {why}"));
             }
             if notice.take_if(|after| began.elapsed() >= *after).is_some() {
-                tracing::warn!("waiting for the application: {why}");
+                tracing::warn!(
+                    "the application may still be starting, and the sidecar waits up to {limit:?} (--start-timeout). \
+                     So far, {why}"
+                );
             }
-            sleep(START_POLL).await;
+            sleep(pause).await;
         }
     }
 
@@ -235,10 +300,13 @@ impl Host {
     pub async fn hangs(&self) {
         // The sender is a field of `self`.
         let _ = self.has_responded.subscribe().wait_for(|has_responded| *has_responded).await;
-        let Config { hang_timeout, call_timeout, has_work, .. } = self.config;
-        let ends_stalled_clients = self.config.has(Rule::StalledClientsEndFirst);
-        let limits = Limits { hang_timeout, call_timeout, has_work, ends_stalled_clients };
-        self.app.liveness.hangs(limits, || self.child.is_paused(), async || self.ping().await.is_ok()).await;
+        let Config { hang_timeout, call_timeout, has_work, may_compute, .. } = self.config;
+        let (checks_health, ends_stalled_clients) =
+            (self.config.ping_path.is_some(), self.config.has(Rule::StalledClientsEndFirst));
+        let limits =
+            Limits { hang_timeout, call_timeout, has_work, may_compute, checks_health, ends_stalled_clients };
+        let responds = async || self.ping().await.err().is_none_or(|failure| failure.has_responded);
+        self.app.liveness.hangs(limits, || self.child.is_paused(), responds).await;
     }
 }
 
@@ -250,6 +318,8 @@ mod tests {
         hang_timeout: Duration::from_secs(5),
         call_timeout: Duration::from_secs(30),
         has_work: false,
+        may_compute: false,
+        checks_health: false,
         ends_stalled_clients: true,
     };
 
@@ -262,6 +332,15 @@ mod tests {
         }
         liveness.hangs(LIMITS, || is_paused, async || began.elapsed().as_secs() < answers).await;
         began.elapsed().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_server_may_compute_without_a_request_unless_it_is_paused() {
+        for (is_paused, expected) in [(false, 45), (true, 15)] {
+            let (limits, began) = (Limits { may_compute: true, ..LIMITS }, Instant::now());
+            Liveness::default().hangs(limits, || is_paused, async || began.elapsed().as_secs() < 10).await;
+            assert_eq!(began.elapsed().as_secs(), expected);
+        }
     }
 
     #[tokio::test(start_paused = true)]

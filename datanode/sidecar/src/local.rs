@@ -53,10 +53,13 @@ impl Proxy {
     /// Fails with [`Error::Retry`] if this sidecar does not own the request's key.
     pub async fn run_locally(&self, request: &Admitted) -> Result<Response> {
         let Some(key) = &request.key else {
-            if self.host.config.runs_while_owner && !*self.host.has_responded.borrow() {
+            if !self.host.child.has_started() {
                 return Err(Error::Retry(
                     "the request has no key, and this sidecar runs no application".to_owned(),
                 ));
+            }
+            if !*self.host.has_responded.borrow() {
+                Box::pin(self.await_start(self.host.config.call_timeout)).await?;
             }
             return self.call(request, None).await;
         };
@@ -93,6 +96,14 @@ impl Proxy {
         response
     }
 
+    /// Waits up to `limit` for the application's first response.
+    async fn await_start(&self, limit: Duration) -> Result<()> {
+        self.host.is_awaited.notify_one();
+        let mut has_responded = self.host.has_responded.subscribe();
+        let waited = timeout(limit, has_responded.wait_for(|it| *it)).await;
+        waited.map(drop).map_err(|_| Error::Retry("the application is starting".to_owned()))
+    }
+
     async fn admit(
         &self,
         keeper: &RegionAliveKeeper,
@@ -102,9 +113,7 @@ impl Proxy {
     ) -> Result<Owned> {
         let id = find_region(keeper, key).ok_or_else(not_owner)?;
         if !*self.host.has_responded.borrow() {
-            let mut has_responded = self.host.has_responded.subscribe();
-            let _ = timeout(ADMIT_WAIT, has_responded.wait_for(|it| *it)).await;
-            return Err(Error::Retry("the application is starting".to_owned()));
+            Box::pin(self.await_start(ADMIT_WAIT)).await?;
         }
         let lease = keeper.region(id).ok_or_else(not_owner)?;
         if depth > 0

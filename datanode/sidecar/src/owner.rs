@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use datanode::RegionLeaseHandle;
-use rustix::process::Signal;
 use tokio::time::timeout;
 
 use crate::Rule;
@@ -30,7 +29,7 @@ pub(crate) async fn run(host: Arc<Host>, region: Arc<Region>) {
     let (mut is_closed, mut polls) = (region.is_closed.subscribe(), LEASE_POLL.start());
     let (lease, mut guard, call) = loop {
         let begin = || {
-            let lease = host.keeper()?.region(region.id)?;
+            let lease = host.keeper().filter(|_| !*host.is_ending.borrow())?.region(region.id)?;
             let guard = lease
                 .write_guard()
                 .ok()
@@ -71,9 +70,13 @@ pub(crate) async fn run(host: Arc<Host>, region: Arc<Region>) {
 
 async fn live(host: &Host, region: &Region, lease: &RegionLeaseHandle) -> End {
     let responds = async {
-        if host.config.routes_requests()
-            && let Err(why) = host.first_response().await
-        {
+        if !host.config.routes_requests() && host.config.ping_path.is_none() {
+            // The program need not serve HTTP.
+            host.is_awaited.notified().await;
+            while host.first_response().await.is_err() {
+                host.is_awaited.notified().await;
+            }
+        } else if let Err(why) = host.first_response().await {
             host.child.kill(format!("it {why}"));
         }
         std::future::pending().await
@@ -86,9 +89,7 @@ async fn live(host: &Host, region: &Region, lease: &RegionLeaseHandle) -> End {
     }
     let _ = timeout(REQUEST_GRACE, region.drained(1)).await;
     tracing::info!(region = %region.id, "stopping the application, because its region is leaving");
-    host.child.signal(Signal::TERM);
-    if timeout(host.config.shutdown_timeout, host.child.all_exited()).await.is_err() {
-        tracing::warn!("killing the application, which has not exited after SIGTERM (--shutdown-timeout)");
-    }
+    host.is_ending.send_replace(true);
+    host.child.terminate(host.config.shutdown_timeout).await;
     End::HandedOver
 }

@@ -21,7 +21,7 @@ use datanode::shard::Error;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::sync::Notify;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use crate::admission::{Admission, Claim, Claimant, EXCHANGE_BYTES, backlog};
@@ -40,6 +40,9 @@ const MAX_CALL_TIME: Duration = Duration::from_secs(365 * 86_400);
 /// Time after which a gRPC call without a response counts as a stream, if no more than [`QUIET_BYTES`] of it are kept.
 const QUIET_TIME: Duration = Duration::from_secs(1);
 const QUIET_BYTES: usize = 16 << 10;
+
+/// The key of a singleton's requests that have no other.
+const SINGLETON_KEY: &str = "/";
 
 const DEPTH: HeaderName = HeaderName::from_static("metasrv-depth");
 
@@ -138,6 +141,8 @@ pub(crate) struct Proxy {
     pub admission: Admission,
     /// The value of [`KEYSPACE`].
     keyspace: Option<HeaderValue>,
+    /// The time of the last log line about a failure on the public port.
+    logged_at: Mutex<Option<Instant>>,
 }
 
 impl Proxy {
@@ -147,7 +152,7 @@ impl Proxy {
             relay.use_http2();
         }
         let keyspace = HeaderValue::from_str(&host.config.keyspace).ok();
-        Proxy { host, relay, admission, keyspace }
+        Proxy { host, relay, admission, keyspace, logged_at: Mutex::default() }
     }
 
     pub async fn respond(self: Arc<Self>, mut request: Request, port: Port) -> Response {
@@ -169,6 +174,7 @@ impl Proxy {
         let response = self.serve(request, port, claimant).await.unwrap_or_else(|refusal| {
             // The connections of a crowd would stay, and each takes memory and a descriptor.
             let closes = refusal.is_overloaded() && is_newcomer && !is_forwarded && !is_http2;
+            let refusal = if port == Port::Public { refusal.for_end_user(&self.logged_at) } else { refusal };
             let mut response = if is_grpc { refusal.into_grpc() } else { refusal.into_http() };
             response.headers_mut().extend(closes.then(|| (CONNECTION, HeaderValue::from_static("close"))));
             response
@@ -183,8 +189,13 @@ impl Proxy {
             Target::Hook if config.has(Rule::HooksAreHidden) => {
                 Err(Refusal::new(StatusCode::NOT_FOUND, "paths below /metasrv are reserved for the sidecar"))
             }
-            Target::Local | Target::Hook => key::find(&config.keys, &parts.uri, &parts.headers)
-                .map_err(|why| Refusal::new(StatusCode::BAD_REQUEST, why)),
+            Target::Local | Target::Hook => {
+                let is_singleton =
+                    config.runs_while_owner && self.host.has_one_region.load(Ordering::Relaxed);
+                let key = key::find(&config.keys, &parts.uri, &parts.headers)
+                    .map_err(|why| Refusal::new(StatusCode::BAD_REQUEST, why))?;
+                Ok(key.or_else(|| is_singleton.then(|| SINGLETON_KEY.to_owned())))
+            }
             Target::Invalid(why) => Err(Refusal::new(StatusCode::BAD_REQUEST, why)),
         }
     }

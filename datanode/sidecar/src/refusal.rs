@@ -1,13 +1,20 @@
 //! [`Refusal`]: a response that comes from the sidecar instead of the application.
 
+use std::sync::Mutex;
+use std::time::Duration;
+
 use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use datanode::internal::stream::grpc_status;
-use datanode::internal::{RETRY, from_status, has_outcome, is_overloaded};
+use datanode::internal::{RETRY, from_status, has_outcome, is_overloaded, lock};
 use datanode::shard::Error;
+use tokio::time::Instant;
 use tonic::{Code, Status};
+
+/// Minimum time between two log lines about failures on the public port.
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) enum Refusal {
     /// The request is wrong, and has not reached an application.
@@ -23,6 +30,23 @@ impl Refusal {
 
     pub fn is_overloaded(&self) -> bool {
         matches!(self, Refusal::Failed(status) if is_overloaded(status))
+    }
+
+    /// Moves an operator's details to the log, which gets a limited number of them.
+    pub fn for_end_user(self, logged_at: &Mutex<Option<Instant>>) -> Refusal {
+        let status = match self {
+            Refusal::Failed(status) if !is_overloaded(&status) => status,
+            other => return other,
+        };
+        let logged_at = &mut *lock(logged_at);
+        if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            *logged_at = Some(Instant::now());
+            tracing::warn!("a request on the public port has failed: {}", status.message());
+        }
+        Refusal::from(match has_outcome(&status, RETRY) {
+            true => Error::Retry("the service is unavailable. Try again".to_owned()),
+            false => Error::Unknown("the service did not respond".to_owned()),
+        })
     }
 
     pub fn into_http(self) -> Response {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::os::unix::process::ExitStatusExt as _;
 use std::pin::{Pin, pin};
 use std::process::ExitStatus;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use datanode::{
 };
 use futures_util::future::{OptionFuture, join_all};
 use rustix::process::Signal;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::app::App;
@@ -72,13 +72,17 @@ pub(crate) enum Overrun {
 pub(crate) struct Host {
     pub config: Config,
     pub app: App,
-    pub child: Child,
+    pub child: Arc<Child>,
     pub metrics: Arc<Metrics>,
     pub keeper: OnceLock<Weak<RegionAliveKeeper>>,
     pub work_slots: Semaphore,
     /// Set at the application's first response.
     pub has_responded: watch::Sender<bool>,
-    /// Set before the application gets SIGTERM. It ends the streams without a key, for which a server would wait.
+    /// Notified when a request waits for that response.
+    pub is_awaited: Notify,
+    /// Whether the keyspace was last known to have one region.
+    pub has_one_region: AtomicBool,
+    /// Set before the application gets SIGTERM. It ends the pings, and the streams without a key, for which a server would wait.
     pub is_ending: watch::Sender<bool>,
     /// With `--while-owner`: set once all processes of the application are gone.
     pub end: watch::Sender<Option<End>>,
@@ -91,12 +95,14 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    pub fn new(config: Config, app: App, child: Child) -> Host {
+    pub fn new(config: Config, app: App, child: Arc<Child>) -> Host {
         let operations = [Operation::Forward, Operation::Load, Operation::Work, Operation::Request];
         let (metrics, work_slots) = (Arc::new(Metrics::new(&operations)), Semaphore::new(MAX_WORK_CALLS));
         let (keeper, has_responded, is_ending, end, lease_ms, regions, running) = Default::default();
         let streams_counted_at = Mutex::new(Instant::now());
         Host {
+            is_awaited: Notify::new(),
+            has_one_region: (config.initial_regions == Some(1)).into(),
             config,
             app,
             child,
@@ -437,7 +443,11 @@ impl RegionServer for Server {
         }
     }
 
-    async fn flush(&self, _: RegionId) -> Result<(), RegionError> {
+    /// A move begins with this call, and metasrv renews the lease until it has returned.
+    async fn flush(&self, region: RegionId) -> Result<(), RegionError> {
+        if self.host.config.stops_program_first() {
+            self.host.close_below(region, Epoch(u64::MAX)).await;
+        }
         Ok(())
     }
 

@@ -369,17 +369,19 @@ impl RegionAliveKeeper {
     /// Permanently stops writes to a region under `epoch` and older epochs, whether or not the region is
     /// open.
     pub(crate) fn stop(&self, region: RegionId, epoch: Epoch) {
-        {
+        let is_repeated = {
             let mut stopped = self.stopped.lock().unwrap_or_else(PoisonError::into_inner);
             let highest = stopped.entry(region).or_default();
-            *highest = (*highest).max(epoch);
-        }
+            std::mem::replace(highest, (*highest).max(epoch)) >= epoch
+        };
         // From here on, opening the region finds this epoch in `stopped`, and cannot write under it.
         let mut open = self.regions.write().unwrap_or_else(PoisonError::into_inner);
         if open.get(region).is_some() {
             open.change(region, |open, _| open.stop(epoch));
             drop(open);
-            tracing::info!(%region, %epoch, "stopped writing to a region under this epoch");
+            if !is_repeated {
+                tracing::info!(%region, %epoch, "stopped writing to a region under this epoch");
+            }
             self.queue_role_update(region);
             self.note_change();
         }

@@ -20,6 +20,8 @@ pub(crate) struct CallLog {
     /// The regions whose last call has succeeded.
     working: BTreeSet<RegionId>,
     run: Option<CallRun>,
+    /// The latest results of the application's health check, which concerns all regions.
+    checks: Option<CallRun>,
     has_succeeded: bool,
     /// Number of times that failures were forgotten since the last success.
     retries: u32,
@@ -31,6 +33,16 @@ struct CallRun {
     latest_began: Instant,
     /// The latest error, if no region works.
     error: Option<String>,
+}
+
+impl CallRun {
+    /// Adds a call to `run`, or replaces that. Returns whether a new run has begun.
+    fn extend(run: &mut Option<CallRun>, began: Instant, error: Option<String>) -> bool {
+        let continued = run.take().filter(|run| run.error.is_some() == error.is_some());
+        let first_began = continued.as_ref().map_or(began, |run| run.first_began);
+        *run = Some(CallRun { first_began, latest_began: began, error });
+        continued.is_none()
+    }
 }
 
 impl CallLog {
@@ -49,10 +61,17 @@ impl CallLog {
                 return false;
             }
         }
-        let continued = self.run.take().filter(|run| run.error.is_some() == error.is_some());
-        let first_began = continued.as_ref().map_or(began, |run| run.first_began);
-        self.run = Some(CallRun { first_began, latest_began: began, error });
-        continued.is_none()
+        CallRun::extend(&mut self.run, began, error)
+    }
+
+    /// Records the result of a health check. Unless it `is_proof`, a success only ends the failures. Returns whether
+    /// the report has changed.
+    pub fn record_check(&mut self, began: Instant, error: Option<String>, is_proof: bool) -> bool {
+        if error.is_none() && !is_proof {
+            return self.checks.take().is_some();
+        }
+        self.has_succeeded |= error.is_none();
+        CallRun::extend(&mut self.checks, began, error)
     }
 
     /// Forgets the regions that are closed, and failures that are too old.
@@ -66,7 +85,8 @@ impl CallLog {
 
     pub fn report(&self, is_ready: bool) -> HookCalls {
         let elapsed_ms = |since: Instant| u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let run = self.run.as_ref().map(|run| StorageChecks {
+        let runs = || self.checks.iter().chain(&self.run);
+        let run = runs().find(|run| run.error.is_some()).or_else(|| runs().next()).map(|run| StorageChecks {
             failed: run.error.is_some(),
             count: u32::try_from(run.first_began.elapsed().as_secs()).unwrap_or(u32::MAX).max(1),
             for_ms: elapsed_ms(run.first_began),

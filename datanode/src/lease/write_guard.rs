@@ -192,7 +192,7 @@ pub enum NotWritable {
     NotLeased(RegionId),
     /// The region's lease, or the guard taken under it, has expired.
     #[error(
-        "region {region} is read-only: its lease expired {ago:?} ago and was not renewed. Run `metactl why \
+        "region {region} is read-only: its lease expired {ago:.1?} ago and was not renewed. Run `metactl why \
          region {region}` to find the cause"
     )]
     Expired {

@@ -326,10 +326,11 @@ async fn lost_state(scale: Scale, rounds: usize) -> Result<usize, String> {
 
 /// Returns the number of times that an application ran after its successor had started.
 async fn overlaps(scale: Scale, rounds: usize) -> Result<usize, String> {
-    let mut servers = Servers::start(scale, "--while-owner --regions 1", false).await?;
+    let mut servers =
+        Servers::start(scale, "--while-owner --regions 1 --shutdown-timeout 25s", false).await?;
     let mut life = servers.apps.call("work", PATIENCE, |_| true).await?;
     for round in 0..rounds {
-        servers.apps.set(json!({ "ignores_sigterm": round % 2 == 0 }));
+        servers.apps.set(json!({ "stop_ms": if round % 2 == 0 { 20_000 } else { 0 } }));
         for (signal, is_for_app) in [
             (None, false),
             (Some(Signal::TERM), false),

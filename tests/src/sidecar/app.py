@@ -126,6 +126,8 @@ class Handler(BaseHTTPRequestHandler):
         hook = self.path.removeprefix("/metasrv/v1/") if self.path.startswith("/metasrv/v1/") else "request"
         if hook != "request" and self.headers["metasrv-hook"] != os.environ.get("METASRV_HOOK_TOKEN"):
             return self.reply(403, "no token")
+        if self.path == "/healthz":
+            return self.reply(500 if set(knobs().get("sick", [])) & set(sys.argv) else 200, "")
         if hook == "ping":
             return self.reply(200, "")
         log(serial, hook=hook, body=self.path if hook == "request" else json.loads(body))
@@ -140,6 +142,12 @@ class Handler(BaseHTTPRequestHandler):
         own = {name.lower(): value for name, value in self.headers.items() if name.lower().startswith("metasrv")}
         action = self.path.rsplit("/", 1)[1]
         if action == "drop":
+            return None
+        if action == "compute":
+            self.reply(200, "")
+            self.connection.shutdown(socket.SHUT_RDWR)
+            time.sleep(8)
+            log(next(SERIALS), hook="computed")
             return None
         if action == "large":
             return 200, "x" * (3 << 20)
@@ -211,6 +219,7 @@ class Handler(BaseHTTPRequestHandler):
 def terminate(*_):
     log(next(SERIALS), hook="terminate")
     if not knobs().get("ignores_sigterm"):
+        time.sleep(knobs().get("stop_ms", 0) / 1000)
         os._exit(7)
 
 

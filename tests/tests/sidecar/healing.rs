@@ -11,7 +11,7 @@ use serde_json::json;
 use super::{LONG, ROUTE, Site, WORK};
 
 /// Starts a sidecar whose application has these knobs. Also returns the address of its `/ready`.
-async fn start(site: &mut Site, flags: &str, knobs: &[&str]) -> (Sidecar, String) {
+pub(super) async fn start(site: &mut Site, flags: &str, knobs: &[&str]) -> (Sidecar, String) {
     let (addr, command) = (format!("127.0.0.1:{}", free_port()), [&["python3", "app.py"], knobs].concat());
     (site.apps.spawn_command(&format!("{flags} --http-addr {addr}"), &command).joined().await, addr)
 }
@@ -87,9 +87,10 @@ async fn a_missing_or_misplaced_keyspace_is_reported_only_to_its_team() {
     responds(&console, "/api/v1/overview?snapshot=true", 200, r#""node_name":"shop@web-1""#).await;
 }
 
-/// Erases etcd, and recovers. With `restarts`, the replica and the sidecar restart first, and fill the empty etcd.
-async fn recovers(datanodes: usize, restarts: bool) {
-    let mut site = Site::on(Cluster::steady().datanodes(datanodes).start().await, "--work");
+/// Erases the store, and recovers. With `restarts`, the replica and the sidecar restart first, and fill the empty store.
+async fn recovers(etcd_members: usize, datanodes: usize, restarts: bool) {
+    let mut site =
+        Site::on(Cluster::steady().etcd(etcd_members).datanodes(datanodes).start().await, "--work");
     site.apps.set(json!({ "again_ms": 500 }));
     if datanodes > 0 {
         site.cluster.connected(&[1]).await;
@@ -101,8 +102,11 @@ async fn recovers(datanodes: usize, restarts: bool) {
         sidecar.process.kill();
         site.cluster.datanode(1).process().signal(rustix::process::Signal::STOP);
         site.cluster.replicas[0].kill();
-        site.cluster.etcd.as_mut().unwrap().erase().await;
         let directory = site.cluster.directory().to_owned();
+        match &mut site.cluster.etcd {
+            Some(etcd) => etcd.erase().await,
+            None => std::fs::remove_dir_all(directory.join("embedded")).unwrap(),
+        }
         site.cluster.replicas[0].start(&directory);
         sidecar = site.apps.start(ROUTE).await;
         responds(&sidecar.addr, "/keys/a", 200, "").await;
@@ -130,10 +134,10 @@ async fn recovers(datanodes: usize, restarts: bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn running_sidecars_bring_their_keyspace_back_after_a_recovery() {
-    tokio::join!(recovers(1, false), recovers(0, false));
+    tokio::join!(recovers(1, 1, false), recovers(1, 0, false));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_recovery_works_after_sidecars_have_filled_the_empty_store() {
-    recovers(1, true).await;
+    tokio::join!(recovers(1, 1, true), recovers(0, 1, true));
 }

@@ -20,6 +20,7 @@ async fn a_mistake_at_the_start_is_named() {
         ("", "true", 64, "Pass --work, or --route"),
         ("--route /rooms/:id", "true", 64, "exactly one segment {key}"),
         ("--work --hang-timeout 1ms", "true", 64, "must be from 1s to 24h, or 0s"),
+        ("--work --ping-path healthz", "true", 64, "must be a path, such as /healthz"),
         ("--key room", "true", 64, "must be header:NAME"),
         ("--work --no-hooks", "true", 64, "excludes --no-hooks"),
         ("--while-owner --max-regions 2", "true", 64, "serves one region"),

@@ -228,10 +228,10 @@ async fn a_slow_close_precedes_the_next_open(without: &str) -> Verdict {
 async fn one_application_runs_while_its_sidecar_owns(without: &str) -> Verdict {
     let mut site = Site::start("3s", without).await;
     site.apps.set(json!({ "ignores_sigterm": true }));
-    let flags = format!("{ONE_REGION} --while-owner");
+    let flags = format!("{ONE_REGION} --while-owner --shutdown-timeout 3s");
     let (mut first, mut second) = site.pair(&flags, 1).await;
     let life = site.work_above(0).await;
-    assert_eq!(get(&second.addr, "/other").await.unwrap().status, 503);
+    assert!(get(&second.addr, "/other").await.unwrap().body.contains(&format!("\"pid\": {},", life.pid)));
 
     site.migrate(life.region(), &second).await.unwrap();
     // This request arrives before the new application listens.

@@ -35,6 +35,16 @@ impl RegionAliveKeeper {
         }
     }
 
+    /// Like [`record_call`](Self::record_call), for a health check of the whole application. With `is_proof`, a success
+    /// counts as that of a call.
+    #[doc(hidden)]
+    pub fn record_check(&self, began: Instant, error: Option<&str>, is_proof: bool) {
+        let error = error.map(|error| truncate_error(error, MAX_ERROR_BYTES));
+        if lock(&self.health.calls).as_mut().is_some_and(|calls| calls.record_check(began, error, is_proof)) {
+            self.health.changed.notify_one();
+        }
+    }
+
     /// Reports that an open region lacks part of its data, or withdraws that report with `None`.
     ///
     /// The region keeps serving, but the cluster is unhealthy. `metactl region accept-loss` opens the region again,
