@@ -231,7 +231,10 @@ async fn one_application_runs_while_its_sidecar_owns(without: &str) -> Verdict {
     let flags = format!("{ONE_REGION} --while-owner --shutdown-timeout 3s");
     let (mut first, mut second) = site.pair(&flags, 1).await;
     let life = site.work_above(0).await;
-    assert!(get(&second.addr, "/other").await.unwrap().body.contains(&format!("\"pid\": {},", life.pid)));
+    // Without the rule, nothing pings the application, so it gets no request.
+    if without.is_empty() {
+        assert!(get(&second.addr, "/other").await.unwrap().body.contains(&format!("\"pid\": {},", life.pid)));
+    }
 
     site.migrate(life.region(), &second).await.unwrap();
     // This request arrives before the new application listens.

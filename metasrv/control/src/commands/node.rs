@@ -207,10 +207,10 @@ fn drain_for_shutdown(
         let why = format!("a restart of {node:#} was announced, so its regions stay in place");
         return Err(ControlError::Refused(why));
     }
-    if cx.claims.is_draining(&node) && cx.claims.outgoing(&node) > 0 {
-        return Ok(());
+    // The only target may be full because of a region that is already moving there.
+    if cx.claims.outgoing(&node) == 0 {
+        check_has_target(cx, node, now)?;
     }
-    check_has_target(cx, node, now)?;
     if !cx.claims.is_draining(&node) {
         let spec = DrainSpec {
             node,

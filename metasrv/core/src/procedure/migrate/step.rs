@@ -340,7 +340,9 @@ impl Migrating {
     ) -> Next {
         // Older datanodes queue every repetition behind a slow upgrade, and their queue is short.
         let is_slow = self.stored.state == State::Upgrading && now >= self.entered_at + self.timeouts.gap;
-        let is_urgent = self.stored.is_in_gap() && !is_slow;
+        // A source that replies that it is still flushing is stopping its program, so the gap has begun.
+        let is_stopping = self.stored.state == State::Flushing && self.attempts.replied_at().is_some();
+        let is_urgent = is_stopping || (self.stored.is_in_gap() && !is_slow);
         let pace = if is_urgent { self.timeouts.repeat_in_gap } else { self.timeouts.repeat };
         let due = match self.last_sent {
             Some((told, over)) if over == view.stream => told + pace,

@@ -307,11 +307,12 @@ fn a_source_that_is_still_flushing_keeps_its_lease_until_the_overall_timeout() {
     let (flush, overall) = (timeouts().flush, BEGIN + timeouts().overall);
     let step = |replied_at, now| {
         let mut migrating = migrating(State::Flushing);
+        migrating.record_sent(observed().from.stream, replied_at);
         migrating.attempted(Attempt::Progressing, BEGIN, replied_at);
         migrating.step(&observed(), now)
     };
     let late = BEGIN + flush * 3;
-    assert!(sent_instruction(step(late, late + flush / 2)).is_some());
+    assert!(sent_instruction(step(late, late + timeouts().repeat_in_gap)).is_some());
     assert_eq!(persisted(step(late, late + flush)), State::Downgrading);
     assert_eq!(persisted(step(overall, overall)), undoing(RollbackReason::SourceSlow, false));
 }
