@@ -24,7 +24,7 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "fencing followers recovery",
             "nodes",
             "term",
-            "channels mailbox",
+            "channels crash_loops mailbox",
         ],
     ),
     (

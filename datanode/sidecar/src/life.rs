@@ -119,13 +119,15 @@ struct Sidecar {
     forwarder: Arc<Forwarder>,
     /// The servers of the ports for clients and other sidecars.
     servers: RefCell<Vec<JoinHandle<()>>>,
-    /// Opens the public port, and returns its server.
-    public: Cell<Option<BoxFuture<'static, Result<JoinHandle<()>, String>>>>,
+    public: Cell<Option<OpenPort>>,
     /// Set once the heartbeats have started.
     has_started: Cell<bool>,
     /// Set once the sidecar stops for a reason other than a failure.
     is_stopping: Cell<bool>,
 }
+
+/// Opens a port, and returns its server.
+type OpenPort = BoxFuture<'static, Result<JoinHandle<()>, String>>;
 
 async fn listen_on_loopback(port: u16) -> Result<(TcpListener, SocketAddr), String> {
     let bound =

@@ -187,6 +187,7 @@ async fn status_asks_for_a_new_sidecar_when_all_are_gone() {
     })
     .await;
     assert!(!status.contains(" again") && !status.contains("accept-loss"), "{status}");
+    assert!(status.contains("keyspace jobs has no other"), "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

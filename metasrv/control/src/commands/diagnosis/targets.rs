@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use metasrv_base::fault_table::Situation;
 use metasrv_base::format::format_list;
+use metasrv_core::automatic_id;
 use metasrv_core::health_verdict::CauseCode;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId};
 use metasrv_core::placement::{
@@ -237,10 +238,9 @@ fn explain(candidates: &[Candidate], from: &NodeKey, needs: Needs<'_>, storage: 
         true => {
             format!("keyspace {} is limited to {zones}, where no datanode can take its regions", needs.group)
         }
-        false => format!(
-            "no other datanode can take the regions: {}",
-            describe_exclusions(candidates, Some(from.id), needs)
-        ),
+        false => {
+            format!("no other datanode can take the regions: {}", describe_others(candidates, from, needs))
+        }
     };
     let storage = if needs.storage.is_empty() { String::new() } else { format!(" with {storage}") };
     let zone = if needs.zones.is_empty() { String::new() } else { format!(" in {zones}") };
@@ -250,6 +250,18 @@ fn explain(candidates: &[Candidate], from: &NodeKey, needs: Needs<'_>, storage: 
     let is_storage_missing =
         !needs.storage.is_empty() && alive.peek().is_some() && alive.all(|it| it.storage != needs.storage);
     Obstacle { text, fixes: fixes.unwrap_or_default(), storage, zone, is_storage_missing }
+}
+
+/// Says why each other datanode is excluded. For a sidecar, only those of its keyspace are of interest.
+fn describe_others(candidates: &[Candidate], from: &NodeKey, needs: Needs<'_>) -> String {
+    if !automatic_id::belongs_to(from.id, needs.storage) {
+        return describe_exclusions(candidates, Some(from.id), needs);
+    }
+    let is_peer = |it: &&Candidate| it.storage == needs.storage && it.node != from.id;
+    match &candidates.iter().filter(is_peer).cloned().collect::<Vec<_>>()[..] {
+        [] => format!("keyspace {} has no other sidecar", needs.storage),
+        peers => describe_exclusions(peers, Some(from.id), needs),
+    }
 }
 
 /// Returns the conditions and commands that would let `candidate` take the regions, or `None` if no change of
