@@ -134,8 +134,11 @@ fn every_query_keeps_installations_apart() {
 fn only_bad_conditions_are_critical() {
     let alert = alerts().into_iter().find(|alert| alert["alert"] == "MetasrvConditionBad").unwrap();
     let excepted: BTreeSet<&str> = text(&alert, "/expr").split('"').nth(1).unwrap().split('|').collect();
-    let warnings = Kind::ALL.iter().filter(|kind| kind.severity() == Severity::Warning);
-    assert_eq!(excepted, warnings.map(|kind| kind.name()).collect());
+    // A crash loop has a critical alert of its own, which names the keyspace and the exit code.
+    let others = Kind::ALL.iter().filter(|it| it.severity() == Severity::Warning || **it == Kind::CrashLoop);
+    assert_eq!(excepted, others.map(|kind| kind.name()).collect());
+    let own = alerts().into_iter().find(|alert| alert["alert"] == "MetasrvCrashLoop").unwrap();
+    assert_eq!(text(&own, "/labels/severity"), "critical");
 }
 
 /// Goal: the operator's own Prometheus and that of compose call for the same. Method: one file made of the other.
