@@ -91,6 +91,8 @@ pub struct Pool {
     counts: FleetHealth,
     /// The replacement of each silent member that has one.
     replaced: BTreeMap<NodeId, NodeId>,
+    /// Number of silent members that were replaced or had expired at the last count.
+    not_awaited: usize,
     /// Since when the pool has had a live member.
     live_since: Option<BootTime>,
     /// Since when the doubted members have been enough to engage the brake.
@@ -103,6 +105,7 @@ impl Default for Pool {
             brake: FailoverBrake::new(Limits::default()),
             counts: FleetHealth::default(),
             replaced: BTreeMap::new(),
+            not_awaited: 0,
             live_since: None,
             undecided_since: None,
         }
@@ -121,8 +124,11 @@ impl Pool {
         let awaited = unreplaced().filter(|(.., silence)| !may_expire || *silence < Some(wait)).count();
         self.counts = FleetHealth { nodes: census.live + awaited, silent: awaited };
         self.brake.observe(self.counts, now);
-        // The wait for calm is meant for members that return and drop out again.
-        if awaited < census.silent.len() && self.brake.is_calm(self.counts) {
+        // The wait for calm is meant for members that return, so only a new replacement or expiry skips it.
+        let not_awaited = census.silent.len() - awaited;
+        if std::mem::replace(&mut self.not_awaited, not_awaited) < not_awaited
+            && self.brake.is_calm(self.counts)
+        {
             self.brake.release();
         }
         let at_worst = FleetHealth { silent: awaited + census.doubted, ..self.counts };
@@ -212,6 +218,13 @@ mod tests {
             assert_eq!(pool.counts(), FleetHealth { nodes: 6, silent: 3 });
             assert!(!is_held(&mut pool, silent, &[1, 99, 106, 120, 120], 120));
         }
+    }
+
+    #[test]
+    fn a_return_after_a_replacement_still_waits_for_calm() {
+        let mut pool = Pool::default();
+        assert!(is_held(&mut pool, (3, false), &[105], 105));
+        assert_eq!((106..200).find(|now| !is_held(&mut pool, (2, false), &[105, 1], *now)), Some(116));
     }
 
     #[test]
