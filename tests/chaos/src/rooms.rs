@@ -128,6 +128,8 @@ struct Servers {
     /// The addresses that clients use.
     addrs: Arc<Mutex<Vec<String>>>,
     nginx: Option<Nginx>,
+    /// Number of applications that were killed. Three make a crash loop, with which the cluster must be unhealthy.
+    crashes: usize,
     apps: Apps,
     site: Secured,
 }
@@ -137,7 +139,7 @@ impl Servers {
         let site = Secured::start_with(&["--initial-fencing=on"], 0).await;
         let apps = Apps::new(site.directory(), &format!("{} {flags}", site.enrol_sidecars(KEYSPACE)));
         let servers = (0..=scale.nodes).map(|_| (None, format!("127.0.0.1:{}", free_port()))).collect();
-        let mut this = Servers { servers, addrs: Arc::default(), nginx: None, apps, site };
+        let mut this = Servers { servers, addrs: Arc::default(), nginx: None, crashes: 0, apps, site };
         for at in 0..this.servers.len() - 1 {
             this.start_server(at, has_nginx).await?;
         }
@@ -177,6 +179,14 @@ impl Servers {
         }
         let running = self.servers.iter().filter(|(process, _)| process.is_some());
         *lock(&self.addrs) = running.map(|(_, addr)| addr.clone()).collect();
+        if self.crashes >= 3 {
+            let is_served =
+                async || match &self.site.command("region list --no-writer -o json").await?.rows()[..] {
+                    [] => Ok(()),
+                    regions => Err(format!("{regions:?}")),
+                };
+            return reach("every region has a writer", is_served).await;
+        }
         self.site.command(&format!("wait --for healthy --keyspace {KEYSPACE} --timeout 25s")).await.map(drop)
     }
 
@@ -346,6 +356,7 @@ async fn overlaps(scale: Scale, rounds: usize) -> Result<usize, String> {
                 Some(_) if is_for_app => owner.kill_child()?,
                 Some(signal) => owner.signal(signal),
             }
+            servers.crashes += usize::from(is_for_app);
             owner.ended(PATIENCE).await;
             let epoch = life.epoch();
             life = servers
