@@ -81,7 +81,7 @@ async fn an_emptied_etcd_is_no_new_installation() {
     }
     // Only the one that leads hears the datanodes.
     let leader = cluster.leader().await.replica;
-    unhealthy(&cluster, &["installation_missing", "other_installation", "datanode-1"], &[leader]).await;
+    unhealthy(&cluster, &["installation_missing", "other_installation", "datanode 1"], &[leader]).await;
     let refused = cluster.replicas[leader].metric("metasrv_heartbeat_refused_total").await.unwrap();
     assert!(refused >= 1.0, "{refused}");
     on_store(&cluster, "snapshot save b.snapshot --scheduled").await.fails(5, &["nothing was saved"]);
