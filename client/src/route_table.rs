@@ -22,7 +22,7 @@ use crate::copies::Followers;
 /// [`RouteChange::Replaced`].
 const MAX_INDIVIDUAL_CHANGES: usize = 1_024;
 
-/// Number of interned addresses and group names below which unused ones are not collected.
+/// Number of interned texts, and of datanodes with TLS, below which unused ones are not collected.
 const INTERN_GC_THRESHOLD: usize = 1_024;
 
 /// The location of a region: the datanode that leads it, and the epoch of that assignment.
@@ -121,6 +121,8 @@ pub(crate) struct RouteTable {
     followers: FollowersByRegion,
     /// The datanodes whose latest route announced TLS.
     tls_nodes: HashSet<u64>,
+    /// Number of those that had a route at the last collection.
+    tls_nodes_in_use: usize,
     revision: u64,
     /// The parts of a snapshot that is still being received.
     staged: Option<PartialSnapshot>,
@@ -208,6 +210,7 @@ impl RouteTable {
         message: WatchRoutesResponse,
     ) -> Result<Vec<RouteChange>, RouteUpdateError> {
         let WatchRoutesResponse { revision, snapshot, complete, changed, dropped_region_ids, .. } = message;
+        self.collect_tls_nodes();
         if !snapshot {
             return self.apply_changes(revision, changed, dropped_region_ids);
         }
@@ -229,6 +232,16 @@ impl RouteTable {
         }
         self.staged = Some(staged);
         Ok(Vec::new())
+    }
+
+    /// Forgets the datanodes that no route names, once their number may have doubled.
+    fn collect_tls_nodes(&mut self) {
+        if self.tls_nodes.len() > INTERN_GC_THRESHOLD.max(self.tls_nodes_in_use.saturating_mul(2)) {
+            let routes = self.routes.values().chain(self.staged.iter().flat_map(|it| it.routes.values()));
+            self.tls_nodes =
+                routes.map(|route| route.node_id).filter(|id| self.tls_nodes.contains(id)).collect();
+            self.tls_nodes_in_use = self.tls_nodes.len();
+        }
     }
 
     fn apply_changes(
@@ -524,6 +537,19 @@ mod tests {
         table.begin_stream(0);
         let routes = (1..=2_000).map(|region_id| route(region_id, 1, 1)).collect();
         assert_eq!(table.apply(snapshot(5, routes)), Ok(vec![RouteChange::Replaced]));
+    }
+
+    #[test]
+    fn only_datanodes_with_a_route_are_remembered_for_their_tls() {
+        let mut table = RouteTable::default();
+        let with_tls = |region, id| admin::Route { node_has_tls: true, ..route(region, id, id) };
+        table.begin_stream(0);
+        table.apply(snapshot(1, vec![with_tls(1, 1), route(3, 50_000, 1)])).unwrap();
+        for id in 2..30_000 {
+            table.apply(changes(id, vec![with_tls(2, id)], &[])).unwrap();
+            assert!(table.has_tls(1) && table.has_tls(id) && !table.has_tls(50_000));
+            assert!(table.tls_nodes.len() <= INTERN_GC_THRESHOLD + 1);
+        }
     }
 
     #[test]

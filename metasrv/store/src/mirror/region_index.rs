@@ -6,12 +6,15 @@ use metasrv_core::id::{NodeKey, RegionId};
 
 use crate::dense_map::DenseMap;
 
-/// Maps each region to its node, in five bytes per region. Nodes are stored as numbers, which are never freed.
+/// Maps each region to its node, in five bytes per region. Nodes are stored as numbers, and the number of a node
+/// without regions is reused.
 #[derive(Clone, Default, Debug)]
 pub struct RegionIndex {
     regions: DenseMap<u32>,
-    nodes: Vec<NodeKey>,
+    /// The node of each number, and the count of its regions.
+    nodes: Vec<(NodeKey, usize)>,
     numbers: HashMap<NodeKey, u32>,
+    free: Vec<u32>,
 }
 
 impl RegionIndex {
@@ -22,17 +25,37 @@ impl RegionIndex {
 
     /// Assigns a region to a node.
     pub fn insert(&mut self, region: RegionId, node: NodeKey) {
-        let next = u32::try_from(self.nodes.len()).unwrap_or(u32::MAX);
-        let number = *self.numbers.entry(node).or_insert(next);
-        if number == next {
-            self.nodes.push(node);
+        let number = *self.numbers.entry(node).or_insert_with(|| {
+            self.free.pop().unwrap_or_else(|| u32::try_from(self.nodes.len()).unwrap_or(u32::MAX))
+        });
+        match self.nodes.get_mut(number as usize) {
+            Some(slot) => *slot = (node, slot.1 + 1),
+            None => self.nodes.push((node, 1)),
         }
+        let before = self.regions.get(region.0);
         self.regions.insert(region.0, number);
+        before.and_then(|before| self.release(before));
     }
 
     /// Removes a region, and returns the node that it was assigned to.
     pub fn remove(&mut self, region: RegionId) -> Option<NodeKey> {
-        self.regions.remove(region.0).and_then(|number| self.node(number))
+        self.regions.remove(region.0).and_then(|number| self.release(number))
+    }
+
+    /// Counts one region fewer for a number, and frees it with its last region. Returns its node.
+    fn release(&mut self, number: u32) -> Option<NodeKey> {
+        let (node, regions) = self.nodes.get_mut(number as usize)?;
+        *regions = regions.saturating_sub(1);
+        if *regions == 0 {
+            self.free.extend(self.numbers.remove(node));
+        }
+        Some(*node)
+    }
+
+    /// Returns how many numbers exist, in use or free.
+    #[cfg(test)]
+    pub(crate) fn slots(&self) -> usize {
+        self.nodes.len()
     }
 
     /// Returns the number of regions in the index.
@@ -45,7 +68,7 @@ impl RegionIndex {
     }
 
     fn node(&self, number: u32) -> Option<NodeKey> {
-        self.nodes.get(usize::try_from(number).ok()?).copied()
+        self.nodes.get(number as usize).map(|(node, _)| *node)
     }
 }
 
@@ -53,5 +76,33 @@ impl RegionIndex {
 impl PartialEq for RegionIndex {
     fn eq(&self, other: &RegionIndex) -> bool {
         self.iter().eq(other.iter())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use metasrv_core::id::{ClusterId, NodeId};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn the_index_equals_a_map(steps in proptest::collection::vec((0..6_u64, proptest::option::of(0..20_u64)), 0..200)) {
+            let (mut index, mut map) = (RegionIndex::default(), BTreeMap::new());
+            for (region, node) in steps {
+                match node.map(|id| NodeKey::datanode(ClusterId(0), NodeId(id))) {
+                    Some(node) => {
+                        index.insert(RegionId(region), node);
+                        map.insert(RegionId(region), Some(node));
+                    }
+                    None => prop_assert_eq!(index.remove(RegionId(region)), map.remove(&RegionId(region)).flatten()),
+                }
+                prop_assert_eq!(&index.iter().collect::<BTreeMap<_, _>>(), &map);
+                prop_assert!(index.slots() <= 7);
+            }
+        }
     }
 }

@@ -9,16 +9,31 @@
 //! before the process gets its first lease. The lease record is written in the background. It also covers a
 //! node that moved without a restart, and a public peer that has no process record. Only the lease record
 //! carries the zone, and whether the port has TLS.
+//!
+//! A datanode has *departed* when no record, route or migration names it. Its number is reused after many more have
+//! departed. The ring then evicts the changes that name it, so that a lagging client cannot receive a wrong address.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use metasrv_core::id::{NodeKey, RegionId};
 use roaring::RoaringTreemap;
 
+/// Number of departed datanodes that keep their entries, so that a client can resume from before their departure.
+pub const KEPT_DEPARTED: usize = 256;
+
 /// A compact id for a datanode, valid only within one route table.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct NodeNumber(pub(super) u32);
+
+/// The two records that the store has of a datanode.
+#[derive(Clone, Copy)]
+pub enum RecordKind {
+    /// The record of its process.
+    Node,
+    /// The record of its latest heartbeat.
+    Lease,
+}
 
 struct DatanodeEntry {
     node: NodeKey,
@@ -34,33 +49,92 @@ struct DatanodeEntry {
     ended: bool,
     /// Ids of the regions routed to the datanode.
     regions: RoaringTreemap,
+    /// Whether the store has the record of each [`RecordKind`].
+    is_stored: [bool; 2],
+    /// Sequence number of the first route change after the datanode last lost a region.
+    named_until: u64,
 }
 
-/// The address, process state and regions of each datanode in the route table. Entries are never removed.
+impl DatanodeEntry {
+    fn new(node: NodeKey) -> DatanodeEntry {
+        DatanodeEntry {
+            node,
+            addr: Arc::default(),
+            at: 0,
+            zone: Box::default(),
+            has_tls: false,
+            ended: false,
+            regions: RoaringTreemap::new(),
+            is_stored: [false; 2],
+            named_until: 0,
+        }
+    }
+}
+
+/// The address, process state and regions of each datanode in the route table.
 #[derive(Default)]
 pub struct DatanodeIndex {
     entries: Vec<DatanodeEntry>,
     numbers: HashMap<NodeKey, u32>,
+    /// The numbers that can be reused.
+    free: Vec<u32>,
+    /// Number of datanodes that the last sweep has left.
+    swept_to: usize,
 }
 
 impl DatanodeIndex {
     /// Returns the number of a datanode, and assigns one if the datanode is new.
     pub fn number(&mut self, node: NodeKey) -> NodeNumber {
-        let next = u32::try_from(self.entries.len()).unwrap_or(u32::MAX);
-        let number = *self.numbers.entry(node).or_insert(next);
-        if number == next {
-            let regions = RoaringTreemap::new();
-            self.entries.push(DatanodeEntry {
-                node,
-                addr: Arc::from(""),
-                at: 0,
-                zone: Box::default(),
-                has_tls: false,
-                ended: false,
-                regions,
-            });
+        if let Some(number) = self.find(node) {
+            return number;
         }
+        let number = self.free.pop().unwrap_or_else(|| u32::try_from(self.entries.len()).unwrap_or(u32::MAX));
+        match self.entries.get_mut(index(NodeNumber(number))) {
+            Some(entry) => *entry = DatanodeEntry::new(node),
+            None => self.entries.push(DatanodeEntry::new(node)),
+        }
+        self.numbers.insert(node, number);
         NodeNumber(number)
+    }
+
+    /// Records whether the store has one of a datanode's records.
+    pub fn set_stored(&mut self, node: NodeKey, kind: RecordKind, is_stored: bool) {
+        let number = if is_stored { Some(self.number(node)) } else { self.find(node) };
+        if let Some(known) = number.and_then(|number| self.entries.get_mut(index(number))) {
+            known.is_stored[kind as usize] = is_stored;
+        }
+    }
+
+    /// Takes all records for deleted, until a new list of the store shows them.
+    pub fn forget_records(&mut self) {
+        self.entries.iter_mut().for_each(|entry| entry.is_stored = [false; 2]);
+    }
+
+    /// Frees the numbers of the datanodes that departed longest ago, if the index has grown enough to pay for the search.
+    /// `targets` are those of the running migrations. Returns the sequence number before which the caller must evict
+    /// all route changes.
+    pub fn sweep(&mut self, targets: impl Iterator<Item = NodeNumber>) -> u64 {
+        if self.numbers.len() < self.swept_to + KEPT_DEPARTED.max(self.swept_to / 4) {
+            return 0;
+        }
+        let targets: HashSet<NodeNumber> = targets.collect();
+        let departed = self.numbers.iter().filter_map(|(node, number)| {
+            let entry = self.entries.get(index(NodeNumber(*number)))?;
+            let is_named = entry.is_stored.contains(&true) || !entry.regions.is_empty();
+            (!is_named && !targets.contains(&NodeNumber(*number))).then_some((entry.named_until, *node))
+        });
+        let mut departed: Vec<(u64, NodeKey)> = departed.collect();
+        departed.sort_unstable();
+        departed.truncate(departed.len().saturating_sub(KEPT_DEPARTED));
+        self.free.extend(departed.iter().filter_map(|(_, node)| self.numbers.remove(node)));
+        self.swept_to = self.numbers.len();
+        departed.last().map_or(0, |(named_until, _)| *named_until)
+    }
+
+    /// Returns the number of entries, in use or free.
+    #[cfg(test)]
+    pub fn slots(&self) -> usize {
+        self.entries.len()
     }
 
     /// Returns the number of a datanode, or `None` if it has none yet.
@@ -118,10 +192,11 @@ impl DatanodeIndex {
         }
     }
 
-    /// Removes a region from a datanode.
-    pub fn remove_region(&mut self, number: NodeNumber, region: RegionId) {
+    /// Removes a region from a datanode. `next` is the sequence number that the next route change will get.
+    pub fn remove_region(&mut self, number: NodeNumber, region: RegionId, next: u64) {
         if let Some(known) = self.entries.get_mut(index(number)) {
             known.regions.remove(region.0);
+            known.named_until = next;
         }
     }
 

@@ -47,13 +47,18 @@ impl ChangeRing {
 
     /// Appends a change, and evicts the oldest one if the ring is full. Revisions must not decrease.
     pub fn push(&mut self, change: RouteDelta) {
-        while self.changes.len() >= self.capacity.max(1) {
-            if let Some(gone) = self.changes.pop_front() {
-                self.first = self.first.saturating_add(1);
-                self.floor = self.floor.max(gone.revision);
-            }
-        }
+        self.evict_before(self.head().saturating_add(1).saturating_sub(self.capacity.max(1) as u64));
         self.changes.push_back(change);
+    }
+
+    /// Evicts the changes whose sequence numbers are below `number`.
+    pub fn evict_before(&mut self, number: u64) {
+        while self.first < number
+            && let Some(gone) = self.changes.pop_front()
+        {
+            self.first = self.first.saturating_add(1);
+            self.floor = self.floor.max(gone.revision);
+        }
     }
 
     /// Sets the lowest revision from which a client can resume. Called after a list, because the ring may

@@ -7,6 +7,7 @@
 //! | a route is deleted | a change that drops the region |
 //! | a datanode's process exits | a change for each region that it leads |
 //! | a datanode's address or zone changes | a change for each region whose route shows it |
+//! | a datanode's records are deleted | its entry is freed later, once no route names it |
 //! | a placement record is written or deleted | a change for its region, unless the datanodes are the same |
 //! | a migration starts or ends | a change for its region |
 //! | a keyspace is written or deleted | visible to lookups, but not streamed |
@@ -34,7 +35,7 @@ use metasrv_proto::admin::{
 use metasrv_proto::key::{KeyIndex, PackedRange};
 use prost::Message;
 
-use super::addresses::{DatanodeIndex, NodeNumber};
+use super::addresses::{DatanodeIndex, NodeNumber, RecordKind};
 use super::entries::{Entry, PackedRoutes};
 use super::labels::Labels;
 use super::placements::Placements;
@@ -57,7 +58,7 @@ pub struct RouteTableState {
     /// Lowest revision from which a client can resume after a rollback of the store. Lower revisions may have
     /// been used twice.
     ambiguous: i64,
-    addresses: DatanodeIndex,
+    pub(super) addresses: DatanodeIndex,
     labels: Labels,
     moves: ActiveMigrations,
     placements: Placements,
@@ -96,6 +97,7 @@ impl RouteTableState {
     /// # Errors
     /// [`OutOfOrder`] if the events do not follow the table's revision.
     pub fn apply(&mut self, keys: &Keys, events: &[Event]) -> Result<usize, OutOfOrder> {
+        self.sweep_datanodes();
         let (mut last, head) = (None, self.ring.head());
         for event in events {
             let revision = event.revision();
@@ -115,6 +117,8 @@ impl RouteTableState {
                         self.put_placement(region.0, &[], revision);
                     } else if let Some(name) = keys.parse_keyspace(key) {
                         self.keyspaces.remove(name);
+                    } else if let Some((node, kind)) = parse_node_key(keys, key) {
+                        self.addresses.set_stored(node, kind, false);
                     }
                 }
             }
@@ -122,6 +126,11 @@ impl RouteTableState {
         self.held = last.unwrap_or(self.held);
         self.revision = self.revision.max(self.held);
         Ok(usize::try_from(self.ring.head().saturating_sub(head)).unwrap_or(usize::MAX))
+    }
+
+    /// Frees the entries of departed datanodes. Call this before a batch of changes, which clients then get in full.
+    fn sweep_datanodes(&mut self) {
+        self.ring.evict_before(self.addresses.sweep(self.moves.targets.values().copied()));
     }
 
     fn put(&mut self, keys: &Keys, record: &Record) {
@@ -157,6 +166,7 @@ impl RouteTableState {
     }
 
     fn update_node(&mut self, heard: &NodeUpdate, at: i64) {
+        self.addresses.set_stored(heard.node, heard.kind, true);
         let moved = self.addresses.update_address(heard.node, &heard.addr, heard.at);
         let moved =
             heard.has_tls.and_then(|has_tls| self.addresses.set_has_tls(heard.node, has_tls)).or(moved);
@@ -221,7 +231,7 @@ impl RouteTableState {
         self.addresses.add_region(node, RegionId(region));
         if let Some(before) = before {
             if before.node != node {
-                self.addresses.remove_region(before.node, RegionId(region));
+                self.addresses.remove_region(before.node, RegionId(region), self.ring.head());
             }
             self.labels.release(before.label, self.ring.head());
         }
@@ -230,8 +240,8 @@ impl RouteTableState {
     fn drop_route(&mut self, region: u64, at: i64) {
         let Some(entry) = self.routes.remove(RegionId(region)) else { return };
         self.by_key.set_range(region, None);
-        self.addresses.remove_region(entry.node, RegionId(region));
         self.ring.push(RouteDelta { dropped: true, ..to_delta(region, &Entry { revision: at, ..entry }) });
+        self.addresses.remove_region(entry.node, RegionId(region), self.ring.head());
         self.labels.release(entry.label, self.ring.head());
     }
 
@@ -296,6 +306,7 @@ impl RouteTableState {
 /// A datanode's address, attributes and process state, taken from its node record or lease record.
 struct NodeUpdate {
     node: NodeKey,
+    kind: RecordKind,
     addr: String,
     at: i64,
     /// Whether the process has exited. `None` for a lease record, which does not carry that.
@@ -315,22 +326,25 @@ fn node_of(route: &RouteRecord) -> NodeKey {
     NodeKey::datanode(ClusterId(route.cluster_id), NodeId(route.node_id))
 }
 
+/// Returns the datanode that a key belongs to, and the kind of its record.
+fn parse_node_key(keys: &Keys, key: &str) -> Option<(NodeKey, RecordKind)> {
+    let lease = keys.parse_lease(key).map(|node| (node, RecordKind::Lease));
+    lease
+        .or_else(|| Some((keys.parse_node(key)?, RecordKind::Node)))
+        .filter(|(node, _)| node.role == Role::Datanode)
+}
+
 fn decode_node_update(keys: &Keys, record: &Record) -> Option<NodeUpdate> {
-    let (is_datanode, at) = (|node: &NodeKey| node.role == Role::Datanode, record.mod_revision);
-    if let Some(node) = keys.parse_lease(&record.key).filter(is_datanode) {
-        return read::<NodeLeaseRecord>(record).map(|lease| NodeUpdate {
-            node,
-            addr: lease.addr,
-            at,
-            ended: None,
-            zone: Some(lease.zone),
-            has_tls: Some(lease.port_has_tls),
-        });
-    }
-    let node = keys.parse_node(&record.key).filter(is_datanode)?;
-    let process = read::<NodeRecord>(record)?;
-    let ended = Some(!process.ended.is_empty());
-    Some(NodeUpdate { node, addr: process.addr, at, ended, zone: None, has_tls: None })
+    let ((node, kind), at) = (parse_node_key(keys, &record.key)?, record.mod_revision);
+    let (addr, ended, zone, has_tls) = match kind {
+        RecordKind::Lease => {
+            read::<NodeLeaseRecord>(record).map(|it| (it.addr, None, Some(it.zone), Some(it.port_has_tls)))?
+        }
+        RecordKind::Node => {
+            read::<NodeRecord>(record).map(|it| (it.addr, Some(!it.ended.is_empty()), None, None))?
+        }
+    };
+    Some(NodeUpdate { node, kind, addr, at, ended, zone, has_tls })
 }
 
 /// Returns the region and the target datanode of a migration, or `None` for any other procedure.

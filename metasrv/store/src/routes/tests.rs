@@ -1,6 +1,7 @@
 //! Checks that a client of the route table converges to the store's routes and never sees an epoch decrease.
 //! Uses a simulated store and a short ring of changes.
 
+mod departures;
 mod followers;
 mod handle;
 mod properties;

@@ -153,6 +153,7 @@ impl RouteTableState {
         self.addresses = std::mem::take(&mut listed.nodes);
         self.labels = std::mem::take(&mut listed.labels);
         for heard in &listed.addresses {
+            self.addresses.set_stored(heard.node, heard.kind, true);
             self.addresses.update_address(heard.node, &heard.addr, heard.at);
             if let Some(ended) = heard.ended {
                 self.addresses.set_ended(heard.node, ended);
@@ -172,6 +173,8 @@ impl RouteTableState {
 
     fn apply_difference(&mut self, listed: &mut Listing) {
         let at = self.revision;
+        self.sweep_datanodes();
+        self.addresses.forget_records();
         for heard in &listed.addresses {
             self.update_node(heard, at);
         }

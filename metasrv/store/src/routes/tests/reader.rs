@@ -98,6 +98,13 @@ impl SimulatedStore {
         self.put(keys().lease(&node), &NodeLeaseRecord { zone: zone.to_owned(), ..Default::default() });
     }
 
+    /// Deletes both records of a node.
+    pub fn remove(&mut self, node: u64) {
+        let node = NodeKey::datanode(ClusterId(0), NodeId(node));
+        self.delete(keys().node(&node));
+        self.delete(keys().lease(&node));
+    }
+
     /// Writes a region's placement record, or deletes it if `nodes` is empty.
     pub fn place(&mut self, region: u64, nodes: &[u64]) {
         let key = keys().placement(RegionId(region));
