@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::architecture::{Source, code, report, sources};
 
-/// The layers of each crate, from the top down. Modules of one layer do not import each other.
-const LAYERS: [(&str, &[&str]); 4] = [
+/// The layers of each directory, from the top down. Modules of one layer do not import each other. A type stands for
+/// the module that exports it.
+const LAYERS: [(&str, &[&str]); 6] = [
     (
         "metasrv/store/src",
         &["installation", "routes", "mirror snapshot", "etcd", "schema", "dense_map store"],
@@ -18,8 +19,8 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "testing",
             "takeover",
             "leader",
-            "leases openings registrar reports",
-            "keyspaces",
+            "leases registrar reports",
+            "keyspaces openings",
             "pacing quarantine routes",
             "fencing followers recovery",
             "nodes",
@@ -28,25 +29,43 @@ const LAYERS: [(&str, &[&str]); 4] = [
         ],
     ),
     (
+        "metasrv/leader/src/nodes",
+        &[
+            "contact hot_regions lease_record names readiness",
+            "NodeTable",
+            "locked LockedNode",
+            "node Node",
+            "balance_history follower_reports labels liveness load process regions storage stored_lease write_health",
+            "lease_key loads past_lease port throughput",
+            "sparse",
+        ],
+    ),
+    (
+        "metasrv/control/src/context",
+        &["view", "Context", "claims followers impairment pools settings storage_calls take_overs", "tasks"],
+    ),
+    (
         "metasrv/control/src",
         &["controller", "commands", "state", "schedulers", "monitors", "failover", "procedures", "context"],
     ),
     ("metasrv/server/src", &["server", "heartbeat", "election"]),
 ];
 
-/// Returns the top-level module of a file, and the file's depth below the root of its crate.
-fn place(path: &str) -> Option<(&str, usize)> {
-    let parts: Vec<&str> = path.split_once("/src/")?.1.strip_suffix(".rs")?.split('/').collect();
+/// Returns the module of `directory` that a file belongs to, and the file's depth below that directory.
+fn place<'a>(directory: &str, path: &'a str) -> Option<(&'a str, usize)> {
+    let parts: Vec<&str> =
+        path.strip_prefix(directory)?.strip_prefix('/')?.strip_suffix(".rs")?.split('/').collect();
     let depth = parts.iter().filter(|part| **part != "mod").count();
     Some((*parts.first()?, depth))
 }
 
-/// The modules that a file names by a path from the top of the crate.
-fn named(source: &Source) -> BTreeSet<String> {
-    let Some((_, depth)) = place(&source.path) else { return BTreeSet::new() };
+/// The modules that a file names by a path through `directory`.
+fn named(directory: &str, source: &Source) -> BTreeSet<String> {
+    let Some((_, depth)) = place(directory, &source.path) else { return BTreeSet::new() };
     let text: String = code(source).flat_map(|(_, line)| [line, "\n"]).collect();
     let mut names = BTreeSet::new();
-    for top in ["crate::".to_owned(), "super::".repeat(depth)] {
+    let module = directory.rsplit_once("/src").map_or("", |(_, module)| module).replace('/', "::");
+    for top in [format!("crate{module}::"), "super::".repeat(depth)] {
         for (at, _) in text.match_indices(&top) {
             let before = text[..at].chars().next_back();
             if before.is_none_or(|before| !before.is_alphanumeric() && !matches!(before, '_' | ':')) {
@@ -82,7 +101,7 @@ fn first_names(path: &str) -> Vec<String> {
 }
 
 /// Imports that do not point down, and modules that have no floor.
-fn wrong(layers: &[&str], sources: &[Source]) -> Vec<String> {
+fn wrong(directory: &str, layers: &[&str], sources: &[Source]) -> Vec<String> {
     let floors: BTreeMap<&str, usize> = layers
         .iter()
         .enumerate()
@@ -90,16 +109,16 @@ fn wrong(layers: &[&str], sources: &[Source]) -> Vec<String> {
         .collect();
     let mut wrong = Vec::new();
     for source in sources {
-        let Some((module, _)) = place(&source.path) else { continue };
+        let Some((module, _)) = place(directory, &source.path) else { continue };
         // Tests that stand beside the code in files of their own.
-        if module == "lib" || source.path.contains("tests") {
+        if module == "lib" || module == "mod" || source.path.contains("tests") {
             continue;
         }
         let Some(floor) = floors.get(module) else {
             wrong.push(format!("{}: {module} is new: say here on which floor it stands", source.path));
             continue;
         };
-        for used in named(source) {
+        for used in named(directory, source) {
             if used != module && floors.get(used.as_str()).is_some_and(|below| below <= floor) {
                 wrong.push(format!("{}: {module} -> {used}", source.path));
             }
@@ -113,7 +132,7 @@ fn every_import_points_down() {
     for (directory, layers) in LAYERS {
         // `sources` fails if it finds none.
         report(
-            wrong(layers, &sources(&[directory])),
+            wrong(directory, layers, &sources(&[directory])),
             "these imports point up or sideways. Move what both modules need below both, or pass it down as an argument:",
         );
     }
@@ -125,7 +144,12 @@ fn an_import_that_points_up_is_found() {
     let found = |path: &str, text: &str| {
         let layers =
             ["playground server", "control", "leader", "mirror", "schema", "store", "metrics", "clock"];
-        wrong(&layers, &[Source { path: format!("metasrv/src/{path}"), text: text.to_owned() }]).len()
+        wrong(
+            "metasrv/src",
+            &layers,
+            &[Source { path: format!("metasrv/src/{path}"), text: text.to_owned() }],
+        )
+        .len()
     };
     for (path, text) in [
         ("store/mod.rs", "use crate::leader::Leader;"),
@@ -151,4 +175,16 @@ fn an_import_that_points_up_is_found() {
     ] {
         assert_eq!(found(path, text), 0, "{path}: {text}");
     }
+}
+
+#[test]
+fn a_part_of_a_node_imports_neither_the_node_nor_another_part() {
+    let (directory, layers) = LAYERS[2];
+    let found = |path: &str, text: &str| {
+        wrong(directory, layers, &[Source { path: format!("{directory}/{path}"), text: text.to_owned() }])
+            .len()
+    };
+    assert_eq!(found("labels.rs", "use super::process::Process;"), 1);
+    assert_eq!(found("regions/moves.rs", "use crate::nodes::{Node, NodeTable};"), 2);
+    assert_eq!(found("regions/moves.rs", "use super::Regions;\nuse crate::nodes::sparse::Sparse;"), 0);
 }

@@ -28,6 +28,7 @@ use metasrv_core::guard::switch::carried;
 use metasrv_core::id::{ClusterId, Incarnation, NodeId, NodeKey, RegionId};
 use metasrv_core::impairment::Fitness;
 use metasrv_core::placement::Group;
+use metasrv_core::pool::PoolKey;
 use metasrv_core::procedure::ProcedureId;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::StoredEvent;
@@ -35,12 +36,13 @@ use metasrv_store::schema::event::{self, DataOutcome, RouteChange};
 use metasrv_store::store::MAX_CHANGES;
 use metasrv_store::store::fenced::CommitError;
 
+use crate::context::pools::Pools;
 use crate::context::tasks::Tasks;
 use crate::context::view::{self, RegionSnapshot};
 use crate::context::{Context, TICK_INTERVAL};
 use crate::procedures::transaction::RetryTimer;
 use metasrv_leader::mailbox::HeartbeatMailbox;
-use metasrv_leader::{Leader, ProbeState, RelocateError};
+use metasrv_leader::{Leader, Node, ProbeState, RelocateError};
 use reopening::ReopenTracker;
 
 /// Interval between plans while their inputs are unchanged. Each plan walks the waiting regions.
@@ -196,7 +198,7 @@ impl Failover {
                 cx.leader.metrics().found.raise(Kind::StoreLimits, "", &what, now);
             }
         }
-        let mut gone = cx.lost_nodes.clone();
+        let mut gone: BTreeSet<NodeKey> = cx.pools.lost().collect();
         gone.extend(cx.leader.nodes().nodes_with_unserved_regions());
         self.missing_storages.retain(|storage, (node, region)| {
             let is_waiting = gone.contains(node)
@@ -208,7 +210,6 @@ impl Failover {
         });
         if gone.is_empty() {
             self.waiting.clear();
-            cx.stranded_nodes.clear();
             (self.last_inputs, self.cursor) = (None, None);
             if cx.impairment.decisions.is_empty() {
                 self.isolated.clear();
@@ -227,7 +228,8 @@ impl Failover {
         if self.cursor.is_none() {
             self.waiting.clear();
         }
-        self.plan_at = now + if cx.doubted_nodes.is_empty() { REPLAN_INTERVAL } else { TICK_INTERVAL };
+        self.plan_at =
+            now + if cx.pools.doubted().next().is_none() { REPLAN_INTERVAL } else { TICK_INTERVAL };
         if !cx.settings.maintenance() {
             self.plan_page(cx, &inputs.0, &held, now);
         }
@@ -272,7 +274,7 @@ impl Failover {
         let mut plans: BTreeMap<_, Vec<LostNodeSnapshot>> = BTreeMap::new();
         for lost in page {
             let engaged =
-                cx.pool_of(&lost.key).filter(|key| cx.pools.get(key).is_some_and(|it| it.is_engaged()));
+                cx.pools.brake(&lost.pool).is_some_and(|it| it.is_engaged()).then(|| lost.pool.clone());
             plans.entry((lost.key.cluster, lost.is_fenced, engaged)).or_default().push(lost);
         }
         for ((cluster, _, pool), lost) in plans {
@@ -290,30 +292,19 @@ impl Failover {
         verdict: &BrakeDecision,
         now: BootTime,
     ) {
-        let held: Vec<Vec<AssignedRegion<'_>>> = lost
-            .iter()
-            .map(|lost| lost.regions.iter().map(RegionSnapshot::as_plan_input).collect())
-            .collect();
-        let gone: Vec<LostNode<'_>> = lost
-            .iter()
-            .zip(&held)
-            .map(|(lost, regions)| LostNode {
-                node: lost.key.id,
-                health: lost.health,
-                holder: lost.holder,
-                certificate: lost.exit_proof,
-                regions,
-            })
-            .collect();
-        let candidates =
-            targets::candidates(cx, cluster, lost.iter().any(|lost| cx.lost_nodes.contains(&lost.key)), now);
+        let held: Vec<Vec<AssignedRegion<'_>>> =
+            lost.iter().map(|it| it.regions.iter().map(RegionSnapshot::as_plan_input).collect()).collect();
+        let gone: Vec<LostNode<'_>> =
+            lost.iter().zip(&held).map(|(it, held)| it.as_plan_input(held)).collect();
+        let has_lost_node = lost.iter().any(|lost| cx.pools.is_lost(&lost.pool, lost.key.id));
+        let candidates = targets::candidates(cx, cluster, has_lost_node, now);
         let has_groups = lost.iter().flat_map(|lost| &lost.regions).any(|region| region.group.is_some());
         let mut counted = has_groups.then(|| CountedGroups::take(&mut self.groups, cx, cluster, now));
         let no_groups = BTreeMap::new();
         let restarting = cx.settings.restarting_nodes(cluster, now);
         let mut successors =
             cx.leader.followers().successors(cluster, held.iter().flatten().map(|held| held.region));
-        targets::prefer_proven(cx, lost, &candidates, &mut successors);
+        targets::prefer_proven(&cx.leader, lost, &candidates, &mut successors);
         let retried = targets::prefer_untried(cx, lost, &candidates, &mut successors);
         let situation = Situation {
             gone: &gone,
@@ -326,13 +317,13 @@ impl Failover {
             groups: counted.as_ref().map_or(&no_groups, |counted| &counted.groups),
         };
         let Plan { mut takeovers, stays } = plan_with_followers(&situation, &successors, now);
-        mark_stranded(cx, lost, &stays);
+        mark_stranded(&mut cx.pools, lost, &stays);
         takeovers.retain(|it| retried.get(&it.region).is_none_or(|failures| failures.is_untried(it.to)));
         for stay in &stays {
             if let BlockReason::MayBeWritten { until, .. } = &stay.why {
                 self.plan_at = self.plan_at.min(*until);
             }
-            takeovers.extend(retry_on_same_node(cx, cluster, stay, now));
+            takeovers.extend(retry_on_same_node(&cx.leader, cluster, stay, now));
             if self.waiting.len() < MAX_WAITING_REGIONS {
                 self.waiting.push((stay.region, stay.why.describe(now).to_string()));
             }
@@ -373,27 +364,22 @@ impl Failover {
 }
 
 /// Records the datanodes whose planned regions all lack a target. No failover of theirs is in progress.
-fn mark_stranded(cx: &mut Context, lost: &[LostNodeSnapshot], stays: &[BlockedFailover<'_>]) {
+fn mark_stranded(pools: &mut Pools, lost: &[LostNodeSnapshot], stays: &[BlockedFailover<'_>]) {
     let mut dead_ends: BTreeMap<NodeId, usize> = BTreeMap::new();
     for stay in stays {
         if matches!(stay.why, BlockReason::NoData { .. } | BlockReason::NoNode | BlockReason::EpochsSpent) {
             *dead_ends.entry(stay.node).or_default() += 1;
         }
     }
-    cx.stranded_nodes.retain(|node| cx.lost_nodes.contains(node));
     for node in lost {
-        if dead_ends.get(&node.key.id) == Some(&node.regions.len()) {
-            cx.stranded_nodes.insert(node.key);
-        } else {
-            cx.stranded_nodes.remove(&node.key);
-        }
+        pools.record_plan(&node.pool, node.key.id, dead_ends.get(&node.key.id) == Some(&node.regions.len()));
     }
 }
 
 /// Reassigns a region to its own datanode under the next epoch, if that datanode gave it up at least
 /// [`SAME_NODE_RETRY_DELAY`] ago and no other can take it.
 fn retry_on_same_node(
-    cx: &Context,
+    leader: &Leader,
     cluster: ClusterId,
     stay: &BlockedFailover<'_>,
     now: BootTime,
@@ -401,10 +387,10 @@ fn retry_on_same_node(
     if !matches!(stay.why, BlockReason::NoData { .. } | BlockReason::NoNode) {
         return None;
     }
-    let entry = cx.leader.nodes().get(&NodeKey::datanode(cluster, stay.node))?;
+    let entry = leader.nodes().get(&NodeKey::datanode(cluster, stay.node))?;
     let failure =
-        entry.failure(stay.region).filter(|failure| now.since(failure.since) >= SAME_NODE_RETRY_DELAY)?;
-    entry.given_up(stay.region)?;
+        entry.regions.failure(stay.region).filter(|it| now.since(it.since) >= SAME_NODE_RETRY_DELAY)?;
+    entry.regions.given_up(stay.region)?;
     let epoch = failure.epoch.next();
     let by = ReleaseReason::Stopped;
     (epoch > failure.epoch).then_some(Reassignment {
@@ -436,13 +422,12 @@ fn withhold(
     takeover: &Reassignment,
 ) -> Option<(RouteChange, String)> {
     let (lost, planned) = find_snapshot(lost, takeover.from, takeover.region)?;
-    let mut entry = leader.nodes().get_mut(&lost.key)?;
-    let present =
-        RegionSnapshot::from_route(leader, &entry, takeover.region, entry.regions.get(&takeover.region)?);
-    if present != *planned || entry.holder.current() != lost.holder {
-        return None;
-    }
-    entry.regions.withhold(takeover.region);
+    let is_as_planned = |node: &Node| {
+        let route = node.regions.get(&takeover.region);
+        let present = route.map(|route| RegionSnapshot::from_route(leader, node, takeover.region, route));
+        present.as_ref() == Some(planned) && node.process.current() == lost.holder
+    };
+    leader.leases().withhold_if(&lost.key, takeover.region, is_as_planned).then_some(())?;
     let change = RouteChange {
         region: takeover.region,
         from: lost.key,
@@ -465,24 +450,17 @@ impl Failover {
         cx.leader.quarantine().expect_regions(batch.iter().map(|(change, _)| (change.region, change.to)));
         for (change, _) in batch {
             let nodes = cx.leader.nodes();
-            let by_silence =
-                nodes.get(&change.from).is_some_and(|from| matches!(from.port, ProbeState::Unresponsive(_)));
-            if let Some(mut to) = nodes.get_mut(&change.to) {
-                to.taken_over.insert(change.region, change.from);
-                if by_silence {
-                    to.trusted_until = trusted_until;
-                }
+            let by_silence = nodes
+                .get(&change.from)
+                .is_some_and(|from| matches!(from.liveness.port(), ProbeState::Unresponsive(_)));
+            if let Some(mut to) = nodes.lock(&change.to) {
+                to.expect_failover(change.region, change.from, by_silence.then_some(trusted_until));
             }
         }
         let claims =
             batch.iter().map(|(change, _)| cx.claims.claim_failover(change.region, change.to)).collect();
         let to_event = |(change, why): &(RouteChange, String)| StoredEvent {
-            cause_id: cx
-                .leader
-                .nodes()
-                .get(&change.from)
-                .and_then(|from| from.lost_event)
-                .unwrap_or_default(),
+            cause_id: cx.leader.nodes().lost_event(&change.from),
             ..event::region_failed_over(change, why)
         };
         let events = batch.iter().map(to_event).collect();
@@ -583,7 +561,7 @@ impl Failover {
                 tracing::warn!(term = %cx.leader.leadership().term(), %error, regions = batch.len(), "failover transaction failed; planning again");
                 self.groups.clear();
                 for change in &batch {
-                    cx.leader.nodes().withhold(&change.from, change.region, false);
+                    cx.leader.leases().resume(&change.from, change.region);
                 }
                 match error {
                     // At least one route record conflicted. The leader has the stored route now, but a retry
@@ -614,8 +592,9 @@ impl Failover {
 }
 
 /// A copy of the state of a datanode that is lost, or is alive but cannot lead some of its regions.
-struct LostNodeSnapshot {
+pub struct LostNodeSnapshot {
     key: NodeKey,
+    pool: PoolKey,
     health: Health,
     holder: Option<Incarnation>,
     exit_proof: Option<ExitProof>,
@@ -623,6 +602,26 @@ struct LostNodeSnapshot {
     is_fenced: bool,
     /// The regions to plan for, sorted by id.
     regions: Vec<RegionSnapshot>,
+}
+
+impl LostNodeSnapshot {
+    pub fn as_plan_input<'a>(&self, regions: &'a [AssignedRegion<'a>]) -> LostNode<'a> {
+        let LostNodeSnapshot { key, health, holder, exit_proof: certificate, .. } = *self;
+        LostNode { node: key.id, health, holder, certificate, regions }
+    }
+
+    pub fn new(
+        leader: &Leader,
+        key: &NodeKey,
+        node: &Node,
+        regions: Vec<RegionSnapshot>,
+        now: BootTime,
+    ) -> Self {
+        let health = leader.nodes().health(node, &leader.nodes().silence_clock(), now);
+        let (holder, exit_proof) = (node.process.current(), node.process.exit_proof());
+        let is_fenced = leader.fencing().is_relied_on_for(node.storage.id());
+        LostNodeSnapshot { key: *key, pool: node.pool(key), health, holder, exit_proof, is_fenced, regions }
+    }
 }
 
 impl Failover {
@@ -636,11 +635,9 @@ impl Failover {
         limit: usize,
         now: BootTime,
     ) -> Option<LostNodeSnapshot> {
-        let listening = cx.leader.nodes().silence_clock();
         let entry = cx.leader.nodes().get(key)?;
-        let health = cx.leader.nodes().health(&entry, &listening, now);
         // The datanode may have come back since it was counted as lost.
-        let is_gone = entry.is_dead() || matches!(health, Health::Lost { .. });
+        let is_gone = cx.leader.nodes().is_down(&entry, now);
         let is_free =
             |region: &RegionId| cx.claims.admits_failover(key.cluster, *region) && self.is_due(*region, now);
         let snapshot =
@@ -650,21 +647,16 @@ impl Failover {
             remaining.filter(|id| is_free(id)).take(limit).filter_map(snapshot).collect()
         } else {
             let must_leave =
-                cx.claims.is_draining(key) || entry.write_health.vitals.fitness() > Fitness::Probation;
+                cx.claims.is_draining(key) || entry.health.vitals().fitness() > Fitness::Probation;
             let may_leave = |id: &RegionId| {
-                must_leave || entry.lacks_data_of(*id) || cx.leader.quarantine().may_fail_over(*id, now)
+                must_leave
+                    || entry.regions.lacks_data_of(*id)
+                    || cx.leader.quarantine().may_fail_over(*id, now)
             };
-            let unserved: BTreeSet<RegionId> = entry.unserved_regions().filter(may_leave).collect();
+            let unserved: BTreeSet<RegionId> = entry.regions.unserved_regions().filter(may_leave).collect();
             let remaining = unserved.iter().filter(|id| after.is_none_or(|after| **id > after));
             remaining.filter(|id| is_free(id)).take(limit).filter_map(snapshot).collect()
         };
-        Some(LostNodeSnapshot {
-            key: *key,
-            health,
-            holder: entry.holder.current(),
-            exit_proof: entry.exit_proof.as_deref().copied(),
-            is_fenced: cx.leader.fencing().is_relied_on_for(&entry.storage),
-            regions,
-        })
+        Some(LostNodeSnapshot::new(&cx.leader, key, &entry, regions, now))
     }
 }

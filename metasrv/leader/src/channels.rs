@@ -7,4 +7,4 @@ pub use control_loop::{
     ControlError, LeaderRequest, LoopHandle, MAX_TICK_GAP, NodeScheduling, QUEUE_CAPACITY, Reply, answer,
     call,
 };
-pub(crate) use registrar::RegistrarRequest;
+pub(crate) use registrar::{PendingProcess, RegistrarRequest};

@@ -22,11 +22,9 @@ use metasrv_core::exemption;
 use metasrv_proto::admin::FencingRecord;
 use metasrv_store::schema::record::Versioned;
 use parking_lot::RwLock;
-use tokio::sync::mpsc;
 
-use crate::channels::RegistrarRequest;
 use crate::nodes::{Node, NodeTable, original_storage};
-use crate::term::{Leadership, TermHandles, TermWriter};
+use crate::term::TermHandles;
 
 pub use exemptions::{FencingPlan, NotAdmitted};
 
@@ -70,9 +68,7 @@ pub struct Fencing {
     record: RwLock<FencingRecord>,
     /// The storage whose exemption is about to end. It admits no datanode that does not fence.
     closing: RwLock<Option<String>>,
-    leadership: Arc<Leadership>,
-    writer: Arc<TermWriter>,
-    registrar: mpsc::Sender<RegistrarRequest>,
+    term: TermHandles,
     nodes: Arc<NodeTable>,
 }
 
@@ -89,9 +85,7 @@ impl Fencing {
             changing: AtomicBool::default(),
             record: RwLock::default(),
             closing: RwLock::default(),
-            leadership: Arc::clone(&term.leadership),
-            writer: Arc::clone(&term.writer),
-            registrar: term.registrar.clone(),
+            term: term.clone(),
             nodes: Arc::clone(nodes),
         };
         if let Some(Versioned { value, revision }) = record {
@@ -175,6 +169,6 @@ impl Fencing {
 
     /// Returns whether the node's storage rejects its writes as soon as another process opens the region.
     pub(crate) fn is_storage_fenced(&self, node: &Node) -> bool {
-        self.is_relied_on_for(&node.storage) && !node.storage.is_empty()
+        self.is_relied_on_for(node.storage.id()) && !node.storage.id().is_empty()
     }
 }

@@ -14,8 +14,8 @@ use metasrv_core::id::{ClusterId, Incarnation, NodeKey, RegionId, Role};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{FollowerSet, RegionFollower};
 
-use crate::nodes::{Node, NodeTable};
-use crate::term::{Leadership, TermHandles, TermWriter};
+use crate::nodes::{LockedNode, NodeTable};
+use crate::term::TermHandles;
 
 pub use placements::{FollowerSelection, PlacementChange};
 pub use table::{Placement, PlacementTable};
@@ -32,55 +32,45 @@ pub struct FollowerReply {
 /// The placements of the regions with followers.
 pub struct Followers {
     placements: PlacementTable,
-    leadership: Arc<Leadership>,
-    writer: Arc<TermWriter>,
+    term: TermHandles,
     nodes: Arc<NodeTable>,
 }
 
 impl Followers {
     pub(crate) fn new(term: &TermHandles, nodes: &Arc<NodeTable>, placements: PlacementTable) -> Followers {
-        Followers {
-            placements,
-            leadership: Arc::clone(&term.leadership),
-            writer: Arc::clone(&term.writer),
-            nodes: Arc::clone(nodes),
-        }
+        Followers { placements, term: term.clone(), nodes: Arc::clone(nodes) }
     }
 
     /// Records the follower set of a heartbeat. A handshake without a set reports that there are no followers.
     pub fn record_followers(
         &self,
-        node: &NodeKey,
+        node: &mut LockedNode<'_>,
         process: Incarnation,
         set: Option<&FollowerSet>,
         is_handshake: bool,
     ) -> FollowerReply {
         let empty = FollowerSet { complete: true, ..FollowerSet::default() };
         let Some(set) = set.or(is_handshake.then_some(&empty)) else { return FollowerReply::default() };
-        let entry = self.nodes.get_mut(node).filter(|entry| entry.holder.newest() == Some(process));
-        let Some(mut entry) = entry else { return FollowerReply::default() };
-        let Node { followers, regions, .. } = &mut **entry;
-        let is_first = followers.process != Some(process) || followers.awaited.is_none();
+        let (node, entry) = node.open();
+        if entry.process.holder().newest() != Some(process) {
+            return FollowerReply::default();
+        }
+        let (followers, regions) = (&mut entry.followers, &entry.regions);
+        let is_first = !followers.is_warming_up(process);
         let assigned = (set.warming_up && is_first).then(|| self.placements.regions_on(node));
         let is_unused =
             set.digest == 0 && set.followers.is_empty() && assigned.as_ref().is_none_or(Vec::is_empty);
         // Allocate nothing for a datanode that never had a follower.
-        if is_unused && followers.process.is_none() {
+        if is_unused && followers.process().is_none() {
             return FollowerReply { needs_list: false, is_ready: set.warming_up };
         }
         followers.apply(process, set);
-        let mut reply = FollowerReply { needs_list: followers.needs_list, is_ready: false };
-        if set.warming_up {
-            let mut awaited = assigned.or(followers.awaited.take()).unwrap_or_default();
-            awaited.retain(|region| {
-                matches!(followers.state(*region), None | Some(FollowerState::Loading))
-                    && self.placements.lists(*region, node)
-            });
+        let is_ready = set.warming_up && {
             let leaderless = self.placements.leaderless();
-            reply.is_ready = awaited.iter().all(|it| regions.contains_key(it) || leaderless.contains(it));
-            followers.awaited = Some(if reply.is_ready { Vec::new() } else { awaited });
-        }
-        reply
+            let is_excused = |region: &RegionId| regions.contains_key(region) || leaderless.contains(region);
+            followers.check_warm_up(assigned, |region| self.placements.lists(region, node), is_excused)
+        };
+        FollowerReply { needs_list: followers.needs_list(), is_ready }
     }
 
     /// Returns the followers of a region that is routed to `routed`, for operators.
@@ -94,13 +84,13 @@ impl Followers {
         let describe = |key: NodeKey| {
             let entry = self.nodes.get(&key).filter(|entry| self.nodes.contact(entry, now) == Contact::Heard);
             let reports = entry.as_ref().map(|entry| entry.follower_reports());
-            let report = reports.and_then(|reports| reports.copies.get(&region));
+            let report = reports.and_then(|reports| reports.copies().get(&region));
             let unreported = if reports.is_some() { "pending" } else { "absent" };
             let is_warm = report.is_some_and(|report| report.state == FollowerState::Warm);
             RegionFollower {
                 node_id: key.id.0,
                 state: report.map_or(unreported, |report| report.state.name()).to_owned(),
-                lag_ms: reports.filter(|_| is_warm).map(|reports| reports.max_lag_ms),
+                lag_ms: reports.filter(|_| is_warm).map(|reports| reports.max_lag_ms()),
                 error: report.map(|report| report.error.to_string()).unwrap_or_default(),
             }
         };
@@ -112,7 +102,7 @@ impl Followers {
     pub fn follower_state(&self, region: RegionId, node: &NodeKey) -> Option<FollowerState> {
         let entry = self.placements.lists(region, node).then(|| self.nodes.get(node))??;
         let state = entry.follower_reports().state(region).unwrap_or(FollowerState::Loading);
-        (entry.takes_followers != Some(false)).then_some(state)
+        (entry.process.takes_followers() != Some(false)).then_some(state)
     }
 
     /// Returns the followers of these regions, as candidates to lead them.
@@ -142,7 +132,7 @@ impl Followers {
         if was_empty && !successors.followers.is_empty() {
             let unsupported = self.nodes.iter().filter(|entry| {
                 (entry.key().role, entry.key().cluster) == (Role::Datanode, cluster)
-                    && entry.takes_followers == Some(false)
+                    && entry.process.takes_followers() == Some(false)
             });
             successors.unsupported = unsupported.map(|entry| entry.key().id).collect();
         }
@@ -156,7 +146,7 @@ impl Followers {
     ) -> Option<String> {
         let leaders: std::collections::BTreeSet<NodeKey> =
             leaders.into_iter().filter(|_| followers > 0).collect();
-        let storage_of = |key: &NodeKey| Some((key.cluster, self.nodes.get(key)?.storage.clone()));
+        let storage_of = |key: &NodeKey| Some((key.cluster, self.nodes.get(key)?.storage.id().clone()));
         let storages: std::collections::BTreeSet<_> = leaders.iter().filter_map(storage_of).collect();
         storages.into_iter().find_map(|(cluster, storage)| {
             if storage.is_empty() {
@@ -167,8 +157,8 @@ impl Followers {
             }
             let able = self.nodes.iter().filter(|entry| {
                 entry.key().cluster == cluster
-                    && entry.storage == storage
-                    && entry.takes_followers != Some(false)
+                    && *entry.storage.id() == storage
+                    && entry.process.takes_followers() != Some(false)
                     && !entry.is_dead()
             });
             let (able, needed) = (able.count(), followers as usize + 1);

@@ -42,7 +42,7 @@ use crate::nodes::{Node, NodeTable};
 use crate::routes::{
     CreateError, DedicatedStorages, NewRegions, RangeRegion, RelocateError, RouteEdit, Routes,
 };
-use crate::term::{Leadership, TermHandles, TermWriter};
+use crate::term::TermHandles;
 
 /// Maximum number of keyspaces in one installation.
 const MAX_KEYSPACES: usize = 1_000;
@@ -127,8 +127,7 @@ pub struct Keyspaces {
     has_any: AtomicBool,
     /// Locked for the whole duration of creating, changing or dropping a keyspace.
     records: tokio::sync::Mutex<KeyspaceRecords>,
-    leadership: Arc<Leadership>,
-    writer: Arc<TermWriter>,
+    term: TermHandles,
     nodes: Arc<NodeTable>,
     followers: Arc<Followers>,
     routes: Arc<Routes>,
@@ -146,8 +145,7 @@ impl Keyspaces {
             ready: RwLock::new(list_ready(&records)),
             has_any: AtomicBool::new(!records.is_empty()),
             records: tokio::sync::Mutex::new(records),
-            leadership: Arc::clone(&term.leadership),
-            writer: Arc::clone(&term.writer),
+            term: term.clone(),
             nodes: Arc::clone(nodes),
             followers: Arc::clone(followers),
             routes: Arc::clone(routes),
@@ -204,7 +202,7 @@ impl Keyspaces {
                     .unwrap_or_default()
             }
         };
-        let id = self.writer.new_id();
+        let id = self.term.writer.new_id();
         let range = |(start, end)| KeyRange { keyspace_id: id, start, end, hashed: hashed.is_some() };
         let ranges: Vec<KeyRange> = ranges(&bounds).into_iter().map(range).collect();
         self.check_region_limit(ranges.len())?;
@@ -233,7 +231,7 @@ impl Keyspaces {
             state: KeyspaceState::Creating.into(),
             created_at_ms: wall_clock_ms(),
             reason: reason.clone(),
-            term: self.leadership.term().0,
+            term: self.term.number().0,
             settings,
         };
         self.write_keyspace(&mut known, &name, &record, None).await?;
@@ -306,7 +304,7 @@ impl Keyspaces {
         }));
         if after != before {
             record.settings = Some(after.clone());
-            record.term = self.leadership.term().0;
+            record.term = self.term.number().0;
             let history_event = event::keyspace_changed(name, &after, &change.reason);
             self.write_keyspace(&mut known, name, &record, Some(history_event)).await?;
         }
@@ -349,10 +347,10 @@ impl Keyspaces {
             state: KeyspaceState::Ready.into(),
             created_at_ms: wall_clock_ms(),
             reason: "recovered from the storage".to_owned(),
-            term: self.leadership.term().0,
+            term: self.term.number().0,
             settings: None,
         };
-        let change = Change::Put { key: self.writer.keys().keyspace(name), value: record::encode(&value) };
+        let change = Change::Put { key: self.term.keys().keyspace(name), value: record::encode(&value) };
         let revision = self
             .routes
             .edit_routes_with(routes, Some(Write { change, expected_mod_revision: 0 }), events)
@@ -396,11 +394,11 @@ impl Keyspaces {
 
     fn default_region_count(&self, cluster: ClusterId, name: &str) -> usize {
         let of_cluster = |node: &NodeKey| node.role == Role::Datanode && node.cluster == cluster;
-        let counts = |node: &Node| !node.is_dead() && serves(&node.keyspaces, name);
+        let counts = |node: &Node| !node.is_dead() && serves(node.labels.keyspaces(), name);
         let (mut dedicated, mut nodes) = (DedicatedStorages::new(name), Vec::new());
         for entry in self.nodes.iter().filter(|entry| of_cluster(entry.key()) && counts(entry)) {
-            dedicated.add_node(&entry.keyspaces, &entry.storage);
-            nodes.push((Arc::clone(&entry.storage), entry.storage_info.is_bucket));
+            dedicated.add_node(entry.labels.keyspaces(), entry.storage.id());
+            nodes.push((Arc::clone(entry.storage.id()), entry.storage.info().is_bucket));
         }
         let admitted = nodes.iter().filter(|(storage, _)| dedicated.admits(storage));
         let buckets: Vec<bool> = admitted.map(|(_, is_bucket)| *is_bucket).collect();
@@ -415,12 +413,12 @@ impl Keyspaces {
         record: &KeyspaceRecord,
         history_event: Option<StoredEvent>,
     ) -> Result<(), CommitError> {
-        let key = self.writer.keys().keyspace(name);
+        let key = self.term.keys().keyspace(name);
         let expected_mod_revision = known.get(name).map_or(0, |held| held.revision);
         let mut writes =
             vec![Write { change: Change::Put { key, value: record::encode(record) }, expected_mod_revision }];
-        writes.extend(self.writer.timeline_entry(history_event.into_iter().collect()));
-        let revision = self.writer.commit(writes).await?;
+        writes.extend(self.term.writer.timeline_entry(history_event.into_iter().collect()));
+        let revision = self.term.writer.commit(writes).await?;
         known.insert(name.to_owned(), Versioned { value: record.clone(), revision });
         self.refresh_cache(known);
         Ok(())
@@ -441,17 +439,17 @@ impl Keyspaces {
         for _ in 0..MAX_DROP_ATTEMPTS {
             let regions = self.keyspace_regions(record.id);
             if regions.is_empty() {
-                let change = Change::Delete { key: self.writer.keys().keyspace(name) };
-                self.writer.commit(vec![Write { change, expected_mod_revision: revision }]).await?;
+                let change = Change::Delete { key: self.term.keys().keyspace(name) };
+                self.term.writer.commit(vec![Write { change, expected_mod_revision: revision }]).await?;
                 known.remove(name);
                 self.refresh_cache(known);
                 return Ok(dropped);
             }
-            for chunk in regions.chunks(self.writer.batch_size()) {
+            for chunk in regions.chunks(self.term.writer.batch_size()) {
                 match self.routes.drop_regions(chunk, &format!("keyspace {name} was dropped")).await {
                     Ok(()) => dropped = dropped.saturating_add(chunk.len()),
                     // The store refused the size, so start another pass with smaller batches.
-                    Err(_) if chunk.len() > self.writer.batch_size() => break,
+                    Err(_) if chunk.len() > self.term.writer.batch_size() => break,
                     Err(RelocateError::Commit(error)) if !matches!(error, CommitError::Conflict { .. }) => {
                         return Err(error.into());
                     }

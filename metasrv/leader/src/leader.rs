@@ -53,8 +53,7 @@ pub(crate) struct Inheritance<'a> {
 
 /// The state of the leader for one term. The replica drops it when it loses leadership.
 pub struct Leader {
-    leadership: Arc<Leadership>,
-    writer: Arc<TermWriter>,
+    term: TermHandles,
     nodes: Arc<NodeTable>,
     fencing: Arc<Fencing>,
     followers: Arc<Followers>,
@@ -64,13 +63,10 @@ pub struct Leader {
     routes: Arc<Routes>,
     keyspaces: Arc<Keyspaces>,
     leases: Leases,
-    opener: Opener,
+    opener: Arc<Opener>,
     registrar: Registrar,
     reports: Reports,
     crash_loops: CrashLoops,
-    clock: Arc<dyn Clock>,
-    metrics: Arc<Metrics>,
-    control: LoopHandle,
     /// Stored records that could not be decoded at takeover and are ignored in this term.
     unreadable_records: Vec<UnreadableRecord>,
 }
@@ -78,7 +74,8 @@ pub struct Leader {
 impl Leader {
     /// Builds the parts from the bottom up, from the state that earlier terms stored.
     pub(crate) fn new(term: TermHandles, stored: Inheritance<'_>, adaptive_lease: bool) -> Leader {
-        let nodes = Arc::new(NodeTable::new(&term, stored.nodes, stored.region_index));
+        let (nodes, lease_key) = NodeTable::new(&term, stored.nodes, stored.region_index);
+        let nodes = Arc::new(nodes);
         let fencing = Arc::new(Fencing::new(&term, &nodes, stored.fencing));
         let followers = Arc::new(Followers::new(&term, &nodes, stored.placements));
         let recovery = Arc::new(Recovery::new(&term, &nodes));
@@ -86,9 +83,9 @@ impl Leader {
         let quarantine = Arc::new(Quarantine::new(&term, &nodes, &followers));
         let routes = Arc::new(Routes::new(&term, &nodes, &fencing, &followers, stored.counter));
         let keyspaces = Arc::new(Keyspaces::new(&term, &nodes, &followers, &routes, stored.keyspaces));
+        let opener = Arc::new(Opener::new(&term, &nodes, &fencing, &recovery, &quarantine));
         Leader {
-            leases: Leases::new(&term, &nodes, &fencing, &recovery),
-            opener: Opener::new(&term, &nodes, &fencing, &recovery, &quarantine),
+            leases: Leases::new(&term, lease_key, &nodes, &fencing, &recovery, &opener),
             registrar: Registrar::new(&term, &nodes, &fencing, &quarantine, &routes),
             reports: Reports::new(&term, &nodes, &fencing, &recovery, &pacing, &keyspaces),
             crash_loops: CrashLoops::new(&term.metrics),
@@ -100,118 +97,79 @@ impl Leader {
             quarantine,
             routes,
             keyspaces,
-            leadership: term.leadership,
-            writer: term.writer,
-            clock: term.clock,
-            metrics: term.metrics,
-            control: term.control,
+            opener,
+            term,
             unreadable_records: stored.unreadable_records,
         }
     }
 
     /// Returns the term and the deadline of the leadership.
     pub fn leadership(&self) -> &Leadership {
-        &self.leadership
+        &self.term.leadership
     }
 
     /// Returns the writer for all store writes of this term.
     pub fn writer(&self) -> &TermWriter {
-        &self.writer
+        &self.term.writer
     }
 
-    /// Returns the table of all known nodes, connected or not.
-    pub fn nodes(&self) -> &NodeTable {
-        &self.nodes
-    }
-
-    /// Returns the recent exits of sidecars' applications.
-    pub fn crash_loops(&self) -> &CrashLoops {
-        &self.crash_loops
-    }
-
-    /// Returns the state of fencing mode.
-    pub fn fencing(&self) -> &Fencing {
-        &self.fencing
-    }
-
-    /// Returns the followers of the regions.
-    pub fn followers(&self) -> &Followers {
-        &self.followers
-    }
-
-    /// Returns the state of the recovery after a restore.
-    pub fn recovery(&self) -> &Recovery {
-        &self.recovery
-    }
-
-    /// Returns the pace of heartbeats and UDP renewals.
-    pub fn pacing(&self) -> &Pacing {
-        &self.pacing
-    }
-
-    /// Returns the regions that are suspected of killing their datanodes.
-    pub fn quarantine(&self) -> &Quarantine {
-        &self.quarantine
-    }
-
-    /// Returns the part that creates, changes and drops routes.
-    pub fn routes(&self) -> &Routes {
-        &self.routes
-    }
-
-    /// Returns the keyspaces.
-    pub fn keyspaces(&self) -> &Keyspaces {
-        &self.keyspaces
-    }
-
-    /// Returns the part that grants region leases.
-    pub fn leases(&self) -> &Leases {
-        &self.leases
-    }
-
-    /// Returns the part that has datanodes open their regions.
-    pub fn opener(&self) -> &Opener {
-        &self.opener
-    }
-
-    /// Returns the part that admits and removes datanodes.
-    pub fn registrar(&self) -> &Registrar {
-        &self.registrar
-    }
-
-    /// Returns the part that records what heartbeats report.
-    pub fn reports(&self) -> &Reports {
-        &self.reports
+    readers! {
+        /// The table of all known nodes, connected or not.
+        nodes: &NodeTable,
+        /// The recent exits of sidecars' applications.
+        crash_loops: &CrashLoops,
+        /// The state of fencing mode.
+        fencing: &Fencing,
+        /// The followers of the regions.
+        followers: &Followers,
+        /// The state of the recovery after a restore.
+        recovery: &Recovery,
+        /// The pace of heartbeats and UDP renewals.
+        pacing: &Pacing,
+        /// The regions that are suspected of killing their datanodes.
+        quarantine: &Quarantine,
+        /// The part that creates, changes and drops routes.
+        routes: &Routes,
+        /// The keyspaces.
+        keyspaces: &Keyspaces,
+        /// The part that grants region leases.
+        leases: &Leases,
+        /// The part that has datanodes open their regions.
+        opener: &Opener,
+        /// The part that admits and removes datanodes.
+        registrar: &Registrar,
+        /// The part that records what heartbeats report.
+        reports: &Reports,
     }
 
     /// Returns the clock that leases are measured with.
     pub fn clock(&self) -> &Arc<dyn Clock> {
-        &self.clock
+        &self.term.clock
     }
 
     /// Returns the replica's metrics.
     pub fn metrics(&self) -> &Metrics {
-        &self.metrics
+        &self.term.metrics
     }
 
     /// Returns a handle to the control loop, which moves regions.
     pub fn control_loop(&self) -> &LoopHandle {
-        &self.control
+        &self.term.control
     }
 
     /// Waits until all leases of earlier terms have expired, and then removes what those terms have left behind.
     pub async fn settle_earlier_terms(&self, read_back: BootTime) {
-        if self.writer.wait_for_old_leases(read_back).await {
+        if self.term.writer.wait_for_old_leases(read_back).await {
             // By now, every frontend of an earlier leader has had time to reconnect.
             self.reports.remove_lost_frontends();
-            self.writer.settle_earlier_terms().await;
+            self.term.writer.settle_earlier_terms().await;
         }
     }
 
     /// Ends the term permanently and notifies all heartbeat streams.
     pub fn end(&self) {
-        self.leadership.end(|| self.writer.write_behind().close());
-        self.metrics.leader.set(0);
+        self.term.leadership.end(|| self.term.writer.write_behind().close());
+        self.term.metrics.leader.set(0);
     }
 
     /// Returns whether any region has followers, or should have.
@@ -233,12 +191,13 @@ impl Leader {
 
     /// Returns the value of `Node.port_probe` for a datanode. docs/design/failover.md lists the values.
     pub fn port_probe_name(&self, node: &Node) -> &'static str {
-        let evidence = &node.port_evidence;
-        let responds = if node.port == ProbeState::Responsive { Some(true) } else { evidence.responds };
+        let evidence = node.liveness.port_evidence();
+        let responds =
+            if node.liveness.port() == ProbeState::Responsive { Some(true) } else { evidence.responds };
         match (responds, evidence.after_exit()) {
-            _ if node.write_health.is_port_unreachable() => "unreachable",
+            _ if node.health.is_port_unreachable() => "unreachable",
             (_, Some(PortAfterExit::Open)) => "proxied",
-            _ if !self.fencing.is_relied_on_for(&node.storage) => "fencing_off",
+            _ if !self.fencing.is_relied_on_for(node.storage.id()) => "fencing_off",
             (None, _) => "unknown",
             (Some(false), _) => "silent",
             (Some(true), Some(PortAfterExit::Closed)) => "verified",
@@ -254,20 +213,20 @@ impl Leader {
 
     /// Returns the unreadable record of this region's route, if the route could not be decoded.
     pub fn unreadable_route(&self, region: RegionId) -> Option<&UnreadableRecord> {
-        let key = self.writer.keys().region(region);
+        let key = self.term.keys().region(region);
         self.unreadable_records.iter().find(|left_out| left_out.key == key)
     }
 
     /// Returns the replica's current health conditions.
     #[cfg(any(test, feature = "testing"))]
     pub fn conditions(&self) -> Vec<metasrv_base::conditions::Condition> {
-        self.metrics.found.current(self.clock.now())
+        self.term.found().current(self.term.now())
     }
 
     /// Raises a health condition for each unreadable record.
     pub fn report_unreadable_records(&self, now: BootTime) {
         for UnreadableRecord { key, why, .. } in &self.unreadable_records {
-            self.metrics.found.raise(Kind::RecordUnreadable, key, why, now);
+            self.term.found().raise(Kind::RecordUnreadable, key, why, now);
         }
     }
 }

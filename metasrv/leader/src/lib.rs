@@ -3,6 +3,19 @@
 //!
 //! This crate is internal to metasrv, and its API may change with any commit.
 
+/// Defines a method that reads each listed field, so that only the field's module can change it.
+macro_rules! readers {
+    () => {};
+    ($(#[$doc:meta])* $name:ident: &$type:ty, $($rest:tt)*) => {
+        $(#[$doc])* pub fn $name(&self) -> &$type { &self.$name }
+        readers! { $($rest)* }
+    };
+    ($(#[$doc:meta])* $name:ident: $type:ty, $($rest:tt)*) => {
+        $(#[$doc])* pub fn $name(&self) -> $type { self.$name }
+        readers! { $($rest)* }
+    };
+}
+
 mod channels;
 mod crash_loops;
 mod fencing;
@@ -37,8 +50,8 @@ pub use keyspaces::{KeyspaceError, Keyspaces, KnownKeyspace, NewKeyspace};
 pub use leader::Leader;
 pub use leases::{DatagramOutcome, Leases, ListGrant, SetGrant, SetRenewal, last_grant};
 pub use nodes::{
-    FollowerReport, FollowerReports, FormerStorage, HealthReply, Node, NodeTable, ProbeState, Standing,
-    StorageInfo, TroubledRegions, name_storage, node_arguments, original_storage,
+    Abilities, FollowerReport, FollowerReports, FormerStorage, HealthReply, LockedNode, Node, NodeTable,
+    PortCheck, ProbeState, Standing, TroubledRegions, name_storage, node_arguments, original_storage,
 };
 pub use openings::Opener;
 pub use pacing::Pacing;

@@ -4,54 +4,66 @@ mod balance_history;
 mod contact;
 mod follower_reports;
 mod hot_regions;
+mod labels;
+mod lease_key;
 mod lease_record;
+mod liveness;
+mod load;
 mod loads;
+mod locked;
 mod names;
 mod node;
 mod past_lease;
+mod port;
+mod process;
 mod readiness;
+mod regions;
 mod sparse;
-mod storage_info;
+mod storage;
 mod stored_lease;
 mod throughput;
 mod write_health;
 
 use std::collections::BTreeSet;
-use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use dashmap::DashMap;
+use dashmap::mapref::multiple::{RefMulti, RefMutMulti};
+use dashmap::mapref::one::{Ref, RefMut};
+use dashmap::{DashMap, Entry};
 use metasrv_base::clock::millis;
 use metasrv_base::conditions::Kind;
-use metasrv_base::metrics::Metrics;
 use metasrv_core::detector::{Health, Heartbeats, SilenceClock, Stall};
 use metasrv_core::id::{ClusterId, Epoch, Incarnation, NodeKey, RegionId, Role};
 use metasrv_core::placement::{Candidate, Group, Reach, SchedulingState};
 use metasrv_core::procedure::instruction::{NodeView, Presence};
-use metasrv_core::time::{BootTime, Clock};
+use metasrv_core::time::BootTime;
+use metasrv_core::udp_renewal::SilenceAction;
 use metasrv_store::mirror::region_index::RegionIndex;
 use metasrv_store::schema::region::Region;
 use parking_lot::{Mutex, RwLock};
 
-use crate::channels::{LoopHandle, MAX_TICK_GAP};
-use crate::term::{Leadership, TermHandles, TermWriter};
+use crate::channels::MAX_TICK_GAP;
+use crate::term::TermHandles;
 
 pub use follower_reports::{FollowerReport, FollowerReports};
-pub(crate) use loads::RegionLoadSample;
+pub(crate) use lease_key::LeaseKey;
+pub use locked::LockedNode;
 pub use names::node_arguments;
-pub(crate) use node::quarantine::{MAX_SAVED_REGIONS, crash_failure, describe_crashes};
-pub(crate) use node::{Blame, PortAfterExit, RegionFailure};
-pub use node::{Node, ProbeState};
-pub(crate) use past_lease::PastLeaseTracker;
+pub use node::Node;
+pub(crate) use port::PortAfterExit;
+pub use port::ProbeState;
+pub use process::Abilities;
 pub use readiness::HealthReply;
-pub use storage_info::original_storage;
-pub use storage_info::{FormerStorage, StorageInfo, name_storage};
-pub(crate) use storage_info::{derived_id, original_id};
-pub use write_health::{Standing, TroubledRegions};
+pub(crate) use regions::{Blame, MAX_SAVED_REGIONS, MAX_TRACKED_FAILURES, describe_crashes};
+pub use storage::{FormerStorage, name_storage, original_storage};
+pub(crate) use storage::{derived_id, original_id};
+pub use write_health::{PortCheck, Standing, TroubledRegions};
 
-/// All nodes that the leader knows, connected or not. Dereferences to the underlying map.
+/// All nodes that the leader knows, connected or not.
+///
+/// Nodes share locks, so the holder of one node must not look up another.
 pub struct NodeTable {
     /// Entries are boxed, because up to half of a hash table's slots are empty.
     nodes: DashMap<NodeKey, Box<Node>>,
@@ -61,7 +73,7 @@ pub struct NodeTable {
     silence_clock: Mutex<SilenceClock>,
     /// The heartbeat interval sent to nodes, in milliseconds.
     interval_ms: AtomicU64,
-    /// Nodes that may have regions which they cannot serve.
+    /// Nodes that may have regions which they cannot serve. Lock this after a node's entry, never before.
     unserved: Mutex<BTreeSet<NodeKey>>,
     /// Whether a node has reported a problem with its writes since the control loop's last review.
     health_review: AtomicBool,
@@ -69,30 +81,19 @@ pub struct NodeTable {
     application_review: AtomicBool,
     /// Whether automatic balancing is on. The control loop owns the setting, and copies it here.
     is_balanced: AtomicBool,
-    leadership: Arc<Leadership>,
-    writer: Arc<TermWriter>,
-    clock: Arc<dyn Clock>,
-    metrics: Arc<Metrics>,
-    control: LoopHandle,
-}
-
-impl Deref for NodeTable {
-    type Target = DashMap<NodeKey, Box<Node>>;
-
-    fn deref(&self) -> &DashMap<NodeKey, Box<Node>> {
-        &self.nodes
-    }
+    term: TermHandles,
 }
 
 impl NodeTable {
-    /// Creates the table of a new term from the loaded nodes and the index of their regions.
+    /// Creates the table of a new term from the loaded nodes and the index of their regions. Also returns the only key
+    /// to their leases.
     pub(crate) fn new(
         term: &TermHandles,
         nodes: DashMap<NodeKey, Box<Node>>,
         region_index: RegionIndex,
-    ) -> NodeTable {
+    ) -> (NodeTable, LeaseKey) {
         let timing = term.leadership.timing();
-        NodeTable {
+        let table = NodeTable {
             nodes,
             region_index: RwLock::new(region_index),
             silence_clock: Mutex::new(SilenceClock::new(timing.region_lease, MAX_TICK_GAP, term.clock.now())),
@@ -101,16 +102,92 @@ impl NodeTable {
             health_review: AtomicBool::new(false),
             application_review: AtomicBool::new(false),
             is_balanced: AtomicBool::new(false),
-            leadership: Arc::clone(&term.leadership),
-            writer: Arc::clone(&term.writer),
-            clock: Arc::clone(&term.clock),
-            metrics: Arc::clone(&term.metrics),
-            control: term.control.clone(),
+            term: term.clone(),
+        };
+        (table, LeaseKey::new())
+    }
+
+    /// Returns a node for reading.
+    pub fn get(&self, node: &NodeKey) -> Option<Ref<'_, NodeKey, Box<Node>>> {
+        self.nodes.get(node)
+    }
+
+    /// Returns all nodes for reading, in no order.
+    pub fn iter(&self) -> impl Iterator<Item = RefMulti<'_, NodeKey, Box<Node>>> {
+        self.nodes.iter()
+    }
+
+    /// Like [`NodeTable::iter`], but only with the datanodes.
+    pub fn datanodes(&self) -> impl Iterator<Item = RefMulti<'_, NodeKey, Box<Node>>> {
+        self.iter().filter(|entry| entry.key().role == Role::Datanode)
+    }
+
+    /// Returns whether the leader knows this node.
+    pub fn contains_key(&self, node: &NodeKey) -> bool {
+        self.nodes.contains_key(node)
+    }
+
+    /// Returns the number of nodes.
+    pub fn len(&self) -> usize {
+        self.nodes.len()
+    }
+
+    /// Returns whether the leader knows no node.
+    pub fn is_empty(&self) -> bool {
+        self.nodes.is_empty()
+    }
+
+    /// Returns whether a lookup of this node would have to wait.
+    pub fn is_locked(&self, node: &NodeKey) -> bool {
+        self.nodes.try_get(node).is_locked()
+    }
+
+    /// Locks a node, to check and change it in one step.
+    pub fn lock(&self, node: &NodeKey) -> Option<LockedNode<'_>> {
+        self.get_mut(node).map(LockedNode)
+    }
+
+    pub(crate) fn get_mut(&self, node: &NodeKey) -> Option<RefMut<'_, NodeKey, Box<Node>>> {
+        self.nodes.get_mut(node)
+    }
+
+    pub(crate) fn get_or_add(&self, node: &NodeKey) -> RefMut<'_, NodeKey, Box<Node>> {
+        self.nodes.entry(*node).or_default()
+    }
+
+    pub(crate) fn iter_mut(&self) -> impl Iterator<Item = RefMutMulti<'_, NodeKey, Box<Node>>> {
+        self.nodes.iter_mut()
+    }
+
+    /// Removes a node that has no regions and `is_gone`, and returns it.
+    pub(crate) fn remove_if(&self, key: &NodeKey, is_gone: impl Fn(&Node) -> bool) -> Option<Box<Node>> {
+        self.nodes.remove_if(key, |_, node| node.regions.is_empty() && is_gone(node)).map(|(_, node)| node)
+    }
+
+    /// Puts back a node whose removal from the store has failed.
+    pub(crate) fn restore(&self, key: NodeKey, node: Box<Node>) {
+        match self.nodes.entry(key) {
+            Entry::Vacant(place) => drop(place.insert(node)),
+            // The node has returned. Keep the revision, so that its stored record can be overwritten.
+            Entry::Occupied(known) => {
+                known.into_ref().process.adopt_record(node.process.record_revision(), None)
+            }
         }
     }
 
-    /// Returns the heartbeat interval sent to nodes. The interval grows once the fleet exceeds the configured
-    /// size.
+    /// Passes the state of each running UDP timer to `probes`, which returns whether it requests a heartbeat.
+    pub fn poll_udp_timers(
+        &self,
+        listened: Duration,
+        mut probes: impl FnMut(NodeKey, SilenceAction) -> bool,
+    ) {
+        for mut node in self.nodes.iter_mut() {
+            let key = *node.key();
+            node.liveness.poll_udp_timer(listened, |due| probes(key, due));
+        }
+    }
+
+    /// Returns the heartbeat interval sent to nodes. The interval grows once the fleet exceeds the configured size.
     pub fn heartbeat_interval(&self) -> Duration {
         Duration::from_millis(self.interval_ms.load(Ordering::Relaxed))
     }
@@ -138,8 +215,8 @@ impl NodeTable {
     /// Advances the silence clock on each iteration of the control loop. Returns the stall if the iteration
     /// was late, or the leader was behind its input.
     pub fn tick_silence_clock(&self, is_behind: bool, now: BootTime) -> Option<Stall> {
-        let inherited = self.leadership.inherited_lease(now).unwrap_or_default();
-        let lease = self.leadership.lease_lengths().longest().max(inherited);
+        let inherited = self.term.leadership.inherited_lease(now).unwrap_or_default();
+        let lease = self.term.leadership.lease_lengths().longest().max(inherited);
         let mut clock = self.silence_clock.lock();
         clock.set_lease(lease);
         clock.tick_with_backlog(is_behind, now)
@@ -147,25 +224,34 @@ impl NodeTable {
 
     /// Returns a node's health, based on its heartbeats and port probes.
     pub fn health(&self, node: &Node, listening: &SilenceClock, now: BootTime) -> Health {
-        if let ProbeState::Refusing(since) | ProbeState::Unresponsive(since) = node.port {
+        if let ProbeState::Refusing(since) | ProbeState::Unresponsive(since) = node.liveness.port() {
             return Health::Lost { since };
         }
         let none_yet = || Heartbeats::new(self.heartbeat_interval(), listening);
-        node.heartbeats.unwrap_or_else(none_yet).judge(listening, now)
+        node.liveness.heartbeats().copied().unwrap_or_else(none_yet).judge(listening, now)
+    }
+
+    /// Returns whether a node is lost, or its recorded process has exited.
+    pub fn is_down(&self, node: &Node, now: BootTime) -> bool {
+        node.is_dead() || matches!(self.health(node, &self.silence_clock(), now), Health::Lost { .. })
+    }
+
+    /// Returns the id of the event that reported a node as lost, or 0.
+    pub fn lost_event(&self, node: &NodeKey) -> u64 {
+        self.get(node).and_then(|entry| entry.liveness.lost_event()).unwrap_or_default()
     }
 
     /// Returns whether the node's recorded process is alive. Returns `false` while a successor is waiting,
     /// because the heartbeats then come from the successor.
     pub fn is_alive(&self, node: &Node, now: BootTime) -> bool {
-        let is_followed = node.holder.newest() != node.holder.current();
-        !is_followed
+        !node.process.has_successor()
             && !node.is_dead()
             && matches!(self.health(node, &self.silence_clock(), now), Health::Alive)
     }
 
     /// Returns whether this process of a node is eligible for leases. Does not check leadership.
     pub fn may_be_granted(&self, node: &NodeKey, process: Incarnation) -> bool {
-        self.nodes.get(node).is_some_and(|entry| !entry.recording && entry.holder.may_be_granted(process))
+        self.get(node).is_some_and(|entry| entry.process.is_eligible(process))
     }
 
     /// Returns the node that a region is routed to, and the route's epoch.
@@ -173,9 +259,7 @@ impl NodeTable {
         let indexed = || self.region_index.read().get(region);
         let mut node = indexed()?;
         loop {
-            if let Some(epoch) =
-                self.nodes.get(&node).and_then(|entry| Some(entry.regions.get(&region)?.epoch))
-            {
+            if let Some(epoch) = self.get(&node).and_then(|entry| Some(entry.regions.get(&region)?.epoch)) {
                 return Some((node, epoch));
             }
             // The region may have moved since the index was read.
@@ -191,107 +275,80 @@ impl NodeTable {
 
     /// Removes a route from `entry`, the locked entry of `node`. The region may be on its next node already.
     pub(crate) fn remove_route(&self, node: &NodeKey, entry: &mut Node, id: RegionId) {
-        entry.regions.remove(&id);
+        entry.regions.remove(id);
         let mut index = self.region_index.write();
         if index.get(id) == Some(*node) {
             index.remove(id);
         }
     }
 
-    /// Stops or resumes lease grants for a region on this node. A region stays withheld if the node lacks its
-    /// data or has given it up.
-    pub fn withhold(&self, node: &NodeKey, region: RegionId, withheld: bool) {
-        let Some(mut entry) = self.nodes.get_mut(node) else { return };
-        if withheld {
-            entry.regions.withhold(region);
-        } else if !entry.lacks_data_of(region) && entry.given_up(region).is_none() {
-            entry.regions.release(&region);
-        }
-    }
-
     /// Sets whether the node keeps its copy of a region open although the region is not routed to it.
     pub fn keep_open(&self, node: &NodeKey, region: RegionId, kept: bool) {
-        let Some(mut entry) = self.nodes.get_mut(node) else { return };
-        if kept {
-            entry.kept_open.insert(region);
-        } else {
-            entry.kept_open.remove(&region);
-        }
+        self.get_mut(node).into_iter().for_each(|mut entry| entry.regions.keep_open(region, kept));
     }
 
     /// Sets whether heartbeat responses omit the instruction to open this region as its leader.
     pub fn defer_opening(&self, node: &NodeKey, region: RegionId, deferred: bool) {
-        let Some(mut entry) = self.nodes.get_mut(node) else { return };
-        if deferred {
-            entry.deferred.insert(region);
-        } else {
-            entry.deferred.remove(&region);
-        }
+        self.get_mut(node).into_iter().for_each(|mut entry| entry.regions.defer_opening(region, deferred));
     }
 
     /// Starts recording the node's reports about this region.
     pub fn watch_region(&self, node: &NodeKey, region: RegionId) {
-        self.nodes.entry(*node).or_default().watched.entry(region).or_default();
+        self.get_or_add(node).regions.watch(region);
     }
 
     /// Records that the node failed an instruction about a watched region. Only the first error is kept,
     /// because later errors follow from it.
     pub fn record_move_error(&self, node: &NodeKey, region: RegionId, error: &str) {
-        if let Some(mut entry) = self.nodes.get_mut(node).filter(|entry| entry.watched.contains_key(&region))
-        {
-            entry.move_errors.entry(region).or_insert_with(|| error.chars().take(512).collect());
-        }
+        self.get_mut(node).into_iter().for_each(|mut entry| entry.regions.record_move_error(region, error));
     }
 
     /// Stops recording the node's reports about this region, and discards its instruction error.
     pub fn unwatch_region(&self, node: &NodeKey, region: RegionId) {
-        if let Some(mut entry) = self.nodes.get_mut(node) {
-            entry.watched.remove(&region);
-            entry.move_errors.remove(&region);
-        }
+        self.get_mut(node).into_iter().for_each(|mut entry| entry.regions.unwatch(region));
     }
 
     /// Returns a node's process, its reachability and its latest report of a watched region. The `stream`
     /// field is left unset, because only the mailbox tracks streams.
     pub fn node_view(&self, node: &NodeKey, region: RegionId, now: BootTime) -> NodeView {
-        let listening = self.silence_clock();
         let Some(entry) = self.nodes.get(node) else {
             return NodeView { process: None, presence: Presence::Lost, report: None, stream: None };
         };
-        let is_lost = matches!(self.health(&entry, &listening, now), Health::Lost { .. });
         NodeView {
-            process: entry.holder.current(),
-            presence: if entry.is_dead() || is_lost { Presence::Lost } else { Presence::Reachable },
-            report: entry.watched.get(&region).copied().flatten(),
+            process: entry.process.current(),
+            presence: if self.is_down(&entry, now) { Presence::Lost } else { Presence::Reachable },
+            report: entry.regions.watched().get(&region).copied().flatten(),
             stream: None,
         }
     }
 
     /// Returns whether the registrar is recording a process of the node or raising its epochs.
     pub fn is_recording(&self, node: &NodeKey) -> bool {
-        self.nodes.get(node).is_some_and(|entry| entry.recording)
+        self.nodes.get(node).is_some_and(|entry| entry.process.is_recording())
     }
 
     /// Returns the datanodes of a cluster as placement candidates, sorted by id. Operator settings and
     /// in-flight moves are not filled in, because only the control loop tracks them.
     pub fn candidates(&self, cluster: ClusterId, now: BootTime) -> Vec<Candidate> {
         let listening = self.silence_clock();
-        let datanodes = self
-            .nodes
-            .iter()
-            .filter(|entry| entry.key().role == Role::Datanode && entry.key().cluster == cluster)
-            .map(|entry| Candidate {
-                fails_to_open: entry.fails_to_open(),
-                storage: entry.storage.to_string(),
-                takes_ranges: entry.supports_ranges,
-                keyspaces: entry.keyspaces.clone(),
-                max_regions: entry.region_limit(),
-                fitness: entry.write_health.vitals.fitness(),
+        // A node whose process has exited or was never admitted counts as lost, however recent its last heartbeat.
+        let reach = |node: &Node| match node.process.current().is_none() || node.is_dead() {
+            true => Reach::Lost,
+            false => Reach::from(&self.health(node, &listening, now)),
+        };
+        let datanodes =
+            self.datanodes().filter(|entry| entry.key().cluster == cluster).map(|entry| Candidate {
+                fails_to_open: entry.regions.fails_to_open(),
+                storage: entry.storage.id().to_string(),
+                takes_ranges: entry.process.abilities().supports_ranges,
+                keyspaces: entry.labels.keyspaces().to_vec(),
+                max_regions: entry.labels.region_limit(),
+                fitness: entry.health.vitals().fitness(),
                 is_balanced: self.is_balanced(),
-                weight: entry.capacity(),
-                zone: entry.zone.clone(),
-                host: entry.host.clone(),
-                reach: self.reachability(&entry, &self.health(&entry, &listening, now)),
+                weight: entry.labels.capacity(),
+                zone: entry.labels.zone().to_owned(),
+                host: entry.labels.host().to_owned(),
+                reach: reach(&entry),
                 scheduling: SchedulingState::Schedulable,
                 ..Candidate::new(entry.key().id, entry.regions.len())
             });
@@ -302,21 +359,11 @@ impl NodeTable {
         candidates
     }
 
-    /// Returns a node's reachability for placement. A node whose process has exited or was never admitted
-    /// counts as lost, however recent its last heartbeat.
-    fn reachability(&self, node: &Node, health: &Health) -> Reach {
-        if node.holder.current().is_none() || node.is_dead() { Reach::Lost } else { Reach::from(health) }
-    }
-
     /// Returns the number of regions of a placement group on each node.
     pub(crate) fn group_placement(&self, cluster: ClusterId, label: &str) -> Group {
         let mut group = Group::new();
         for entry in self.nodes.iter().filter(|entry| entry.key().cluster == cluster) {
-            let held = entry
-                .regions
-                .values()
-                .filter(|region| region.group().is_some_and(|group| **group == *label))
-                .count();
+            let held = entry.regions.values().filter_map(Region::group).filter(|it| ***it == *label).count();
             if held > 0 {
                 group.insert(entry.key().id, held);
             }
@@ -326,25 +373,16 @@ impl NodeTable {
 
     /// Returns the live nodes that have regions which they cannot serve.
     pub fn nodes_with_unserved_regions(&self) -> Vec<NodeKey> {
-        let mut unserved = self.unserved.lock();
-        if unserved.is_empty() {
-            return Vec::new();
-        }
-        let still = |node: &NodeKey| {
-            let entry = self.nodes.get(node);
-            entry.is_some_and(|entry| !entry.failures.is_empty() || !entry.without_data.is_empty())
-        };
-        unserved.retain(still);
-        let cannot = |node: &&NodeKey| {
-            self.nodes.get(*node).is_some_and(|entry| entry.unserved_regions().next().is_some())
-        };
-        unserved.iter().filter(cannot).copied().collect()
-    }
-
-    /// Returns whether the process's next stats sample is stored with per-region data, and not only with
-    /// totals.
-    pub fn keeps_region_stats(&self, node: &NodeKey, process: Incarnation) -> bool {
-        self.nodes.get(node).is_none_or(|entry| entry.stats.keeps_regions(process.epoch))
+        // The set is locked after a node's entry, never before. A node that is marked meanwhile stays marked.
+        let mut marked = std::mem::take(&mut *self.unserved.lock());
+        let mut unable = Vec::new();
+        marked.retain(|key| {
+            let Some(node) = self.nodes.get(key) else { return false };
+            unable.extend(node.regions.unserved_regions().next().map(|_| *key));
+            !node.regions.failures().is_empty() || !node.regions.without_data().is_empty()
+        });
+        self.unserved.lock().append(&mut marked);
+        unable
     }
 
     /// Returns a region's node and a copy of its route.
@@ -354,7 +392,7 @@ impl NodeTable {
     }
 
     pub(crate) fn clear_storage_warning(&self, node: &NodeKey) {
-        self.metrics.found.clear(Kind::StorageChanged, &node.to_string());
+        self.term.found().clear(Kind::StorageChanged, &node.to_string());
     }
 
     /// Returns the ids of the storages that hold the data of a routed region.
@@ -362,7 +400,7 @@ impl NodeTable {
         let mut in_use = BTreeSet::new();
         for entry in self.nodes.iter() {
             for region in entry.regions.values() {
-                let storage = region.attributes.storage.as_ref().unwrap_or(&entry.storage);
+                let storage = region.attributes.storage.as_ref().unwrap_or(entry.storage.id());
                 if !in_use.contains(storage) {
                     in_use.insert(Arc::clone(storage));
                 }
@@ -379,13 +417,13 @@ impl NodeTable {
     /// Like [`NodeTable::list_unserved`], and wakes the control loop to check the node.
     pub(crate) fn mark_unserved(&self, node: &NodeKey) {
         self.list_unserved(node);
-        self.control.wake();
+        self.term.control.wake();
     }
 
     /// Clears the health conditions about the regions of a node that has none left.
     pub(crate) fn clear_unserved(&self, node: &NodeKey) {
         let subject = node.to_string();
-        self.metrics.found.clear(Kind::StorageMissing, &subject);
-        self.metrics.found.clear(Kind::OpeningsFail, &subject);
+        self.term.found().clear(Kind::StorageMissing, &subject);
+        self.term.found().clear(Kind::OpeningsFail, &subject);
     }
 }

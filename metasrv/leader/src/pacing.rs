@@ -9,19 +9,18 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use metasrv_base::lag::LongLease;
-use metasrv_base::metrics::Metrics;
 use metasrv_core::guard::Safeguard;
 use metasrv_core::id::NodeKey;
 use metasrv_core::lane_pace::{Fleet, Pace};
 use metasrv_core::overload::{BEHIND, FAR_BEHIND, PROMPT};
-use metasrv_core::time::{BootTime, Clock};
+use metasrv_core::time::BootTime;
 use metasrv_core::timing::Timing;
 use metasrv_core::{lease_length, pacing};
 use parking_lot::RwLock;
 
 use crate::fencing::Fencing;
 use crate::nodes::NodeTable;
-use crate::term::{Leadership, TermHandles};
+use crate::term::TermHandles;
 
 /// Number of datanodes that may list changed statistics within one heartbeat interval.
 const STATS_NODES: usize = 250;
@@ -47,9 +46,7 @@ pub struct Pacing {
     live_datanodes: AtomicUsize,
     /// Whether leases may be longer than the setting.
     is_lease_adaptive: bool,
-    leadership: Arc<Leadership>,
-    clock: Arc<dyn Clock>,
-    metrics: Arc<Metrics>,
+    term: TermHandles,
     nodes: Arc<NodeTable>,
     fencing: Arc<Fencing>,
 }
@@ -65,9 +62,7 @@ impl Pacing {
             lane_pace: RwLock::default(),
             live_datanodes: AtomicUsize::new(0),
             is_lease_adaptive,
-            leadership: Arc::clone(&term.leadership),
-            clock: Arc::clone(&term.clock),
-            metrics: Arc::clone(&term.metrics),
+            term: term.clone(),
             nodes: Arc::clone(nodes),
             fencing: Arc::clone(fencing),
         }
@@ -75,16 +70,16 @@ impl Pacing {
 
     /// Continues the long leases of a predecessor, whose load is about to arrive. `nodes` is the number of datanodes.
     pub(crate) fn inherit_lease(&self, nodes: usize) {
-        let (timing, now) = (self.leadership.timing(), self.clock.now());
-        self.metrics.region_lease.set(timing.region_lease.as_secs_f64());
+        let (timing, now) = (self.term.leadership.timing(), self.term.now());
+        self.term.metrics.region_lease.set(timing.region_lease.as_secs_f64());
         let is_wanted = self.is_lease_adaptive && Safeguard::LongLeasesAreInherited.is_enabled();
-        let Some(lease) = self.leadership.inherited_lease(now).filter(|_| is_wanted) else { return };
+        let Some(lease) = self.term.leadership.inherited_lease(now).filter(|_| is_wanted) else { return };
         let lease = lease.clamp(timing.region_lease, lease_length::longest(timing.region_lease));
         // If the size of the fleet does not explain the lease, the predecessor was shedding. That has hidden its lag.
         if pacing::lease(timing, nodes, lease) < lease {
-            self.metrics.lags.update(|lags| lags.own.shed(now));
+            self.term.metrics.lags.update(|lags| lags.own.shed(now));
         }
-        self.leadership.lease_lengths().want(lease, lease, self.clock.as_ref());
+        self.term.leadership.lease_lengths().want(lease, lease, self.term.clock.as_ref());
     }
 
     /// Starts shedding at the first sign of lag if the fleet is large. A second later, its queries of the standbys would add more
@@ -93,10 +88,10 @@ impl Pacing {
         if self.is_lease_adaptive
             && !self.is_shedding()
             && !self.response_deadline().is_zero()
-            && self.metrics.lags.get().own.peak() >= EARLY_LAG
+            && self.term.metrics.lags.get().own.peak() >= EARLY_LAG
             && self.nodes.silence_clock().elapsed(now) >= RECONNECT_TIME
         {
-            self.metrics.lags.update(|lags| lags.own.shed(now));
+            self.term.metrics.lags.update(|lags| lags.own.shed(now));
         }
         // A leader that sheds counts its datanodes rarely.
         if self.is_shedding() {
@@ -106,8 +101,8 @@ impl Pacing {
 
     /// Scales the lease to the fleet and to the leader's lag. Returns the length that is granted now.
     fn adjust_lease(&self, nodes: usize) -> Duration {
-        let (timing, lengths) = (self.leadership.timing(), self.leadership.lease_lengths());
-        let (lags, present, now) = (self.metrics.lags.get(), lengths.wanted(), self.clock.now());
+        let (timing, lengths) = (self.term.leadership.timing(), self.term.leadership.lease_lengths());
+        let (lags, present, now) = (self.term.metrics.lags.get(), lengths.wanted(), self.term.now());
         let (lag, is_shedding) = (lags.own.peak(), lags.own.is_shedding());
         let (mut wanted, mut expected) = (timing.region_lease, timing.region_lease);
         if self.is_lease_adaptive {
@@ -122,12 +117,12 @@ impl Pacing {
                 expected = pacing::lease_under_load(timing, nodes, Duration::ZERO);
             }
         }
-        lengths.want(wanted, expected, self.clock.as_ref());
+        lengths.want(wanted, expected, self.term.clock.as_ref());
         let length = lengths.granted();
-        self.metrics.region_lease.set(length.as_secs_f64());
-        if length > timing.region_lease && self.leadership.leads(now) {
-            let granted = LongLease { term: self.leadership.term(), length, at: now };
-            self.metrics.lags.update(|lags| lags.long_lease = Some(granted));
+        self.term.metrics.region_lease.set(length.as_secs_f64());
+        if length > timing.region_lease && self.term.leadership.leads(now) {
+            let granted = LongLease { term: self.term.number(), length, at: now };
+            self.term.metrics.lags.update(|lags| lags.long_lease = Some(granted));
         }
         length
     }
@@ -136,16 +131,16 @@ impl Pacing {
     /// leader's lag.
     pub fn adjust_heartbeat_interval(&self, nodes: usize) {
         let (present, is_shedding) = (self.nodes.heartbeat_interval(), self.is_shedding());
-        let timing = Timing { region_lease: self.adjust_lease(nodes), ..*self.leadership.timing() };
+        let timing = Timing { region_lease: self.adjust_lease(nodes), ..*self.term.leadership.timing() };
         let paced = if is_shedding { pacing::while_shedding(&timing) } else { timing };
         let interval = pacing::interval(&paced, nodes, present);
         if interval == present {
             return;
         }
         self.nodes.set_heartbeat_interval(interval);
-        self.metrics.heartbeat_interval.set(interval.as_secs_f64());
+        self.term.metrics.heartbeat_interval.set(interval.as_secs_f64());
         tracing::warn!(
-            term = %self.leadership.term(), nodes, full_rate_nodes = self.leadership.timing().full_rate_nodes, from = ?present, to = ?interval,
+            term = %self.term.number(), nodes, full_rate_nodes = self.term.leadership.timing().full_rate_nodes, from = ?present, to = ?interval,
             is_shedding, lease = ?timing.region_lease,
             at_its_end = pacing::is_interval_capped(&timing, nodes),
             "adjusted the heartbeat interval to the number of nodes"
@@ -155,13 +150,13 @@ impl Pacing {
     /// Returns the heartbeat interval for a datanode whose latest lease has this length. A longer interval must not
     /// reach it before the longer lease.
     pub fn heartbeat_interval_for(&self, lease: Duration) -> Duration {
-        let limit = pacing::max_interval(&Timing { region_lease: lease, ..*self.leadership.timing() });
+        let limit = pacing::max_interval(&Timing { region_lease: lease, ..*self.term.leadership.timing() });
         self.nodes.heartbeat_interval().min(limit)
     }
 
     /// Returns whether the leader is overloaded, and skips routine work.
     pub fn is_shedding(&self) -> bool {
-        self.metrics.lags.is_shedding()
+        self.term.metrics.lags.is_shedding()
     }
 
     /// Returns the time for which nodes should wait for a response before they query the standbys.
@@ -182,7 +177,7 @@ impl Pacing {
         self.live_datanodes.store(nodes, Ordering::Relaxed);
         if pace != before {
             tracing::info!(
-                term = %self.leadership.term(), nodes, with_regions = holders, interval = ?self.lane_interval(),
+                term = %self.term.number(), nodes, with_regions = holders, interval = ?self.lane_interval(),
                 "adjusted the pace of UDP renewals to the fleet"
             );
         }

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use metasrv_base::conditions::Kind;
 use metasrv_base::format::{format_duration, format_named};
-use metasrv_base::metrics::Metrics;
 use metasrv_core::follower::FollowerState;
 use metasrv_core::guard::Safeguard;
 use metasrv_core::health_verdict::Contact;
@@ -18,14 +17,14 @@ use metasrv_core::id::{NodeId, NodeKey, RegionId, Role};
 use metasrv_core::quarantine::{
     CrashRecord, Crashes, Exposure, FailureRecord, Failures, Observation, PROOF_TIME, Phase,
 };
-use metasrv_core::time::{BootTime, Clock};
+use metasrv_core::time::BootTime;
 use metasrv_proto::admin::QuarantinedRegion;
 use metasrv_store::schema::event;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::followers::Followers;
-use crate::nodes::{Blame, MAX_SAVED_REGIONS, Node, NodeTable, crash_failure, describe_crashes};
-use crate::term::{Leadership, TermHandles, TermWriter};
+use crate::nodes::{MAX_SAVED_REGIONS, Node, NodeTable, describe_crashes};
+use crate::term::TermHandles;
 
 /// Number of a pool's working regions at which counting stops.
 const MAX_COUNTED_SIBLINGS: usize = 1_000;
@@ -78,13 +77,13 @@ impl Suspects {
     /// Returns whether `node` must not be instructed to open the region now.
     pub(crate) fn delays_open(&self, node: &Node, region: RegionId, now: BootTime) -> bool {
         self.writers.is_waiting(&region)
-            || (self.failures.is_backing_off(region, now) && node.failure(region).is_some())
+            || (self.failures.is_backing_off(region, now) && node.regions.failure(region).is_some())
     }
 
     /// Returns the number of a datanode's regions that work, as far as its reports show, and that are not watched.
     fn working_regions(&self, node: &Node, now: BootTime) -> usize {
-        let health = &node.write_health;
-        if health.vitals.is_failing() || health.vitals.calls().is_some_and(|calls| !calls.succeed()) {
+        let health = &node.health;
+        if health.vitals().is_failing() || health.vitals().calls().is_some_and(|calls| !calls.succeed()) {
             return 0;
         }
         let works = |id: &&RegionId| {
@@ -106,10 +105,7 @@ impl Suspects {
 pub struct Quarantine {
     /// Lock this after a node's entry, never before.
     state: Mutex<Suspects>,
-    leadership: Arc<Leadership>,
-    writer: Arc<TermWriter>,
-    clock: Arc<dyn Clock>,
-    metrics: Arc<Metrics>,
+    term: TermHandles,
     nodes: Arc<NodeTable>,
     followers: Arc<Followers>,
 }
@@ -118,10 +114,7 @@ impl Quarantine {
     pub(crate) fn new(term: &TermHandles, nodes: &Arc<NodeTable>, followers: &Arc<Followers>) -> Quarantine {
         Quarantine {
             state: Mutex::default(),
-            leadership: Arc::clone(&term.leadership),
-            writer: Arc::clone(&term.writer),
-            clock: Arc::clone(&term.clock),
-            metrics: Arc::clone(&term.metrics),
+            term: term.clone(),
             nodes: Arc::clone(nodes),
             followers: Arc::clone(followers),
         }
@@ -155,9 +148,9 @@ impl Quarantine {
 
     /// Continues the quarantines that were loaded with the lease records.
     pub(crate) fn inherit_quarantine(&self) {
-        let (now, mut affected) = (self.clock.now(), BTreeSet::new());
+        let (now, mut affected) = (self.term.now(), BTreeSet::new());
         for entry in self.nodes.iter() {
-            for QuarantinedRegion { region_id, level, crashes, .. } in entry.saved_quarantined() {
+            for QuarantinedRegion { region_id, level, crashes, .. } in entry.regions.saved_quarantined() {
                 self.state.lock().writers.inherit(
                     RegionId(region_id),
                     entry.as_victim(entry.key()),
@@ -172,49 +165,57 @@ impl Quarantine {
 
     /// Notes the regions whose calls were running when the process with this nonce exited. Call this before
     /// [`Registrar::confirm_exit`](crate::Registrar::confirm_exit).
-    pub fn note_crash_suspects(&self, node: &NodeKey, nonce: u64, mut suspects: Vec<RegionId>) {
-        let is_recorded = |entry: &Node| entry.holder.current().is_some_and(|it| it.nonce == nonce);
+    pub fn note_crash_suspects(&self, node: &NodeKey, nonce: u64, suspects: Vec<RegionId>) {
+        let is_recorded = |entry: &Node| entry.process.current().is_some_and(|it| it.nonce == nonce);
         if let Some(mut entry) = self.nodes.get_mut(node).filter(|entry| is_recorded(entry)) {
-            suspects.sort_unstable();
-            suspects.dedup();
-            entry.write_health.crash_suspects = Some(suspects);
+            entry.health.record_suspects(suspects);
+        }
+    }
+
+    /// Counts the deaths of the recorded processes of these nodes.
+    pub fn record_deaths(&self, nodes: &[NodeKey], now: BootTime) {
+        for mut node in nodes.iter().filter_map(|key| self.nodes.lock(key)) {
+            self.record_death(node.open(), now);
         }
     }
 
     /// Records that the node's recorded process is lost or replaced. Has no effect the second time, or after an
     /// orderly shutdown.
-    pub fn record_death(&self, (key, node): (&NodeKey, &mut Node), now: BootTime) {
+    pub(crate) fn record_death(&self, (key, node): (&NodeKey, &mut Node), now: BootTime) {
         if !node.has_uncounted_death() {
             return;
         }
-        node.write_health.counted_death = node.holder.current();
+        node.health.count_death(node.process.current());
+        let regions = &node.regions;
         let attempted =
-            node.regions.keys().filter(|id| node.failure(**id).is_none() && !node.lacks_data_of(**id));
-        let suspects = node.write_health.crash_suspects.as_ref();
+            regions.keys().filter(|id| regions.failure(**id).is_none() && !regions.lacks_data_of(**id));
+        let (alive_at, suspects) = node.health.last_signs();
         // A running call counts as an unfinished load.
         let is_loaded = |id: &RegionId| match suspects {
             Some(suspects) => suspects.binary_search(id).is_err(),
             None => node.regions.granted_at(id).is_some(),
         };
         let describe = |id: &RegionId| {
-            let mut exposure = Exposure::new(*id, is_loaded(id), node.loads.get(*id).bytes);
-            exposure.is_sole_suspect = suspects.is_some_and(|suspects| *suspects == [*id]);
+            let mut exposure = Exposure::new(*id, is_loaded(id), node.load.by_region().get(*id).bytes);
+            exposure.is_sole_suspect = suspects.is_some_and(|suspects| suspects == [*id]);
             exposure
         };
         let led: Vec<_> = attempted.map(describe).collect();
         let mut victim = node.as_victim(key);
-        let [.., bytes] = node.throughput.rates_and_size();
+        let [.., bytes] = node.load.throughput().rates_and_size();
         // A process that names its suspects reports no size. Its other regions count as small.
         victim.bytes = bytes.unwrap_or(0).max(suspects.is_some().into());
-        victim.alive_at = node.write_health.disconnected_at;
+        victim.alive_at = alive_at;
         let mut copied: BTreeSet<RegionId> =
             self.followers.placements().regions_on(key).into_iter().collect();
-        copied.extend(node.watched.keys());
+        copied.extend(node.regions.watched().keys());
         copied.retain(|id| !node.regions.contains_key(id));
         let expose = |id: &RegionId| {
             let is_followed =
                 node.follower_reports().state(*id).is_some_and(|it| it != FollowerState::Loading);
-            Exposure::new((*id, *key), is_followed || node.is_candidate_loaded(*id) == Some(true), 0)
+            let is_opened =
+                matches!(node.regions.watched().get(id), Some(Some(report)) if report.held.is_some());
+            Exposure::new((*id, *key), is_followed || is_opened, 0)
         };
         let mut state = self.state.lock();
         // An unfinished load of a region that an earlier process died with explains the crash.
@@ -249,9 +250,9 @@ impl Quarantine {
         writer.into_iter().chain(copy).for_each(|(id, why)| self.announce_quarantine(key, id, &why));
     }
 
-    /// Takes back [`Quarantine::record_death`] for the nodes whose processes have turned out to be alive.
+    /// Takes back [`Quarantine::record_deaths`] for the nodes whose processes have turned out to be alive.
     pub fn revoke_deaths(&self, nodes: &[NodeKey]) {
-        let take = |key: &NodeKey| Some((*key, self.nodes.get_mut(key)?.write_health.counted_death.take()?));
+        let take = |key: &NodeKey| Some((*key, self.nodes.get_mut(key)?.health.revoke_death()?));
         let alive: BTreeSet<_> = nodes.iter().filter_map(take).collect();
         if !alive.is_empty() {
             let mut state = self.state.lock();
@@ -261,24 +262,23 @@ impl Quarantine {
     }
 
     fn announce_quarantine(&self, node: &NodeKey, region: RegionId, why: &str) {
-        tracing::warn!(term = %self.leadership.term(), %node, %region, "region {region} is quarantined, because {why}");
-        self.writer.queue_event(event::region_quarantined(node, region, why));
+        tracing::warn!(term = %self.term.number(), %node, %region, "region {region} is quarantined, because {why}");
+        self.term.writer.queue_event(event::region_quarantined(node, region, why));
     }
 
     /// Decides whether a region's latest failure is its own or the node's.
     pub(crate) fn assign_blame(&self, (key, node): (&NodeKey, &mut Node), region: RegionId, now: BootTime) {
         let mut state = self.state.lock();
-        let is_final = node.unserved_reason(region).is_some() || state.failures.quarantined(region).is_some();
+        let is_final =
+            node.regions.unserved_reason(region).is_some() || state.failures.quarantined(region).is_some();
         // While the storage is down, every region fails everywhere.
-        let vitals = &node.write_health.vitals;
+        let vitals = node.health.vitals();
         let counts =
             is_final && !vitals.has_failed_check() && vitals.calls().is_none_or(|calls| !calls.run.failed);
         let is_new = counts && state.failures.record(region, key.id, now);
         let record = state.failures.get(region).filter(|it| it.nodes.iter().any(|other| *other != key.id));
-        let Some((record, failure)) = record.zip(node.failures.get_mut(&region)) else { return };
-        if failure.blame == Blame::Node {
-            failure.blame = Blame::Region;
-        }
+        let Some(record) = record else { return };
+        let Some(failure) = node.regions.blame_region(region) else { return };
         if is_new {
             self.announce_quarantine(key, region, &describe_failures(record, &failure.why));
         }
@@ -319,9 +319,7 @@ impl Quarantine {
         };
         for (region, node) in &admitted {
             if let Some(mut entry) = self.nodes.get_mut(node) {
-                entry.clear_failure(*region);
-                // Until it has a lease, the region counts as one without a writer.
-                entry.taken_over.entry(*region).or_insert(*node);
+                entry.regions.record_retry(*region, *node);
             }
         }
         waiting.iter().for_each(|(region, record)| self.mark_waiting(*region, record, now));
@@ -330,11 +328,7 @@ impl Quarantine {
 
     fn mark_waiting(&self, region: RegionId, record: &CrashRecord, now: BootTime) {
         let Some(mut entry) = self.nodes.get_mut(&record.node) else { return };
-        let Some(epoch) = entry.regions.get(&region).map(|route| route.epoch) else { return };
-        if entry.failure(region).is_none() && entry.regions.granted_at(&region).is_none() {
-            entry.failures.insert(region, crash_failure(epoch, record.strikes, record.level, now));
-            entry.lease_due_at = BootTime::ZERO;
-            drop(entry);
+        if entry.record_crashes(region, (record.strikes, record.level), now) {
             self.nodes.mark_unserved(&record.node);
         }
     }
@@ -346,7 +340,7 @@ impl Quarantine {
         let entry = on(record.node).or_else(|| on(record.target?)).or_else(|| on(search()?.0))?;
         // A process that reports an error has survived the attempt.
         if !record.is_waiting()
-            && entry.failure(region).is_some()
+            && entry.regions.failure(region).is_some()
             && self.nodes.contact(&entry, now) == Contact::Heard
         {
             return None;
@@ -372,7 +366,7 @@ impl Quarantine {
             return None;
         }
         let is_up = self.nodes.contact(&entry, now) == Contact::Heard;
-        let silence = entry.heartbeats.map(|it| it.silence(&self.nodes.silence_clock(), now));
+        let silence = entry.liveness.heartbeats().map(|it| it.silence(&self.nodes.silence_clock(), now));
         let is_loaded = is_up && state == Some(FollowerState::Warm);
         Some(Observation::new(key, silence.filter(|_| is_loaded).map(|it| now.before(it)), is_up, true))
     }
@@ -387,11 +381,11 @@ impl Quarantine {
         else {
             return false;
         };
-        let (pool, history) = (node.pool(host), &node.balance_history);
+        let (pool, history) = (node.pool(host), &node.history);
         // A replacement can join up to a lease before the leader notices the death.
-        let was_restarted = history.joined_at
-            >= Some(record.died_at.before(self.leadership.lease_lengths().longest()))
-            || (*host == record.victim && history.uptime.started_at() >= Some(record.died_at));
+        let was_restarted = history.joined_at()
+            >= Some(record.died_at.before(self.term.leadership.lease_lengths().longest()))
+            || (*host == record.victim && history.uptime().started_at() >= Some(record.died_at));
         if was_restarted || self.nodes.leased_count(&node, now) == 0 {
             return true;
         }
@@ -434,7 +428,7 @@ impl Quarantine {
         let writers = &self.state.lock().writers;
         (
             writers.records().get(&region).map_or(0, |it| it.strikes),
-            writers.may_relapse(&region, self.clock.now()),
+            writers.may_relapse(&region, self.term.now()),
         )
     }
 
@@ -466,7 +460,7 @@ impl Quarantine {
                 retry_at,
             });
         }
-        let (record, failure) = (state.failures.quarantined(region)?, node.failure(region)?);
+        let (record, failure) = (state.failures.quarantined(region)?, node.regions.failure(region)?);
         Some(Quarantined {
             why: describe_failures(record, &failure.why),
             is_crash: false,
@@ -477,13 +471,13 @@ impl Quarantine {
     /// Ends the back-off of a region and its copies. Returns whether any of them was quarantined.
     pub fn retry_region(&self, node: &NodeKey, region: RegionId) -> bool {
         let Some(mut entry) = self.nodes.get_mut(node) else { return false };
-        entry.openings.reset();
+        entry.regions.resend_openings();
         let mut state = self.state.lock();
         let copies: Vec<CopyKey> = state.copies_of(region).map(|(key, _)| *key).collect();
         let has_copy = copies.iter().fold(false, |any, key| state.copies.retry(key) | any);
         has_copy
             | state.writers.retry(&region)
-            | (state.failures.retry(region) && entry.failure(region).is_some())
+            | (state.failures.retry(region) && entry.regions.failure(region).is_some())
     }
 
     /// Forgets old failures, and reports the quarantined copies. Call [`Quarantine::report_quarantined`] afterwards.
@@ -509,23 +503,22 @@ impl Quarantine {
             .collect();
         for region in over {
             state.reported.remove(&region);
-            self.metrics.found.clear(Kind::RegionQuarantined, &format!("region {region}"));
+            self.term.found().clear(Kind::RegionQuarantined, &format!("region {region}"));
         }
         for (region, node) in copies {
             state.reported.insert(region);
             let what = format!("datanode {} keeps dying while it loads a copy of the region", node.id);
-            self.metrics.found.raise(Kind::RegionQuarantined, &format!("region {region}"), &what, now);
+            self.term.found().raise(Kind::RegionQuarantined, &format!("region {region}"), &what, now);
         }
     }
 
     /// Raises a condition for each quarantined region of a datanode.
     pub(crate) fn report_quarantined(&self, node: &Node, now: BootTime) {
-        for region in
-            node.failures.keys().copied().filter(|id| node.is_quarantined(*id)).take(MAX_SAVED_REGIONS)
-        {
+        let failed = node.regions.failures().keys().copied();
+        for region in failed.filter(|id| node.regions.is_quarantined(*id)).take(MAX_SAVED_REGIONS) {
             let Some(quarantined) = self.quarantined(node, region, now) else { continue };
             self.state.lock().reported.insert(region);
-            self.metrics.found.raise(
+            self.term.found().raise(
                 Kind::RegionQuarantined,
                 &format!("region {region}"),
                 &quarantined.describe(now),

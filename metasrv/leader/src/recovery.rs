@@ -8,18 +8,15 @@ mod storage_changes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use metasrv_base::metrics::Metrics;
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_proto::admin::{RecoveryRecord, StoredEvent};
 use metasrv_store::schema::record::{self, Versioned};
 use metasrv_store::store::fenced::{CommitError, Write};
 use metasrv_store::store::{Change, StoreError};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::mpsc;
 
-use crate::channels::{LoopHandle, RegistrarRequest};
 use crate::nodes::NodeTable;
-use crate::term::{Leadership, TermHandles, TermWriter};
+use crate::term::TermHandles;
 
 /// The result of the last comparison of the restored routes with the datanodes' storage.
 #[derive(Default)]
@@ -45,25 +42,13 @@ pub struct RecoveryStatus {
 /// The recovery record, and the status of the recovery in this term.
 pub struct Recovery {
     status: Mutex<RecoveryStatus>,
-    leadership: Arc<Leadership>,
-    writer: Arc<TermWriter>,
-    metrics: Arc<Metrics>,
-    control: LoopHandle,
-    registrar: mpsc::Sender<RegistrarRequest>,
+    term: TermHandles,
     nodes: Arc<NodeTable>,
 }
 
 impl Recovery {
     pub(crate) fn new(term: &TermHandles, nodes: &Arc<NodeTable>) -> Recovery {
-        Recovery {
-            status: Mutex::default(),
-            leadership: Arc::clone(&term.leadership),
-            writer: Arc::clone(&term.writer),
-            metrics: Arc::clone(&term.metrics),
-            control: term.control.clone(),
-            registrar: term.registrar.clone(),
-            nodes: Arc::clone(nodes),
-        }
+        Recovery { status: Mutex::default(), term: term.clone(), nodes: Arc::clone(nodes) }
     }
 
     /// Locks the recovery status. Do not access the node table while the guard is held.
@@ -73,7 +58,7 @@ impl Recovery {
 
     /// Reads the record that a restore leaves. An unreadable record counts as an empty one.
     pub async fn read_recovery(&self) -> Result<Option<Versioned<RecoveryRecord>>, StoreError> {
-        let stored = self.writer.reader().get(&self.writer.keys().recovery()).await?;
+        let stored = self.term.writer.reader().get(&self.term.keys().recovery()).await?;
         Ok(stored.map(|stored| Versioned {
             value: record::decode(&stored).unwrap_or_default(),
             revision: stored.mod_revision,
@@ -87,10 +72,10 @@ impl Recovery {
         value: RecoveryRecord,
         events: Vec<StoredEvent>,
     ) -> Result<(), CommitError> {
-        let change = Change::Put { key: self.writer.keys().recovery(), value: record::encode(&value) };
+        let change = Change::Put { key: self.term.keys().recovery(), value: record::encode(&value) };
         let mut writes = vec![Write { change, expected_mod_revision: known.revision }];
-        writes.extend(self.writer.timeline_entry(events));
-        *known = Versioned { revision: self.writer.commit(writes).await?, value };
+        writes.extend(self.term.writer.timeline_entry(events));
+        *known = Versioned { revision: self.term.writer.commit(writes).await?, value };
         let mut status = self.status();
         status.warnings.clone_from(&known.value.warnings);
         status.is_complete = false;

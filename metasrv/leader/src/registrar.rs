@@ -20,28 +20,23 @@ use std::sync::Arc;
 
 use futures_util::StreamExt as _;
 use metasrv_base::conditions::Kind;
-use metasrv_base::metrics::Metrics;
-use metasrv_core::failover::{ExitProof, Proof};
 use metasrv_core::grant::Reported;
 use metasrv_core::guard::Rule;
 use metasrv_core::guard::switch::holds;
-use metasrv_core::id::{Epoch, Incarnation, NodeKey, RegionId};
+use metasrv_core::id::{Incarnation, NodeKey};
 use metasrv_core::incarnation::Holder;
-use metasrv_core::time::Clock;
-use metasrv_proto::admin::{DirectoryLock, NodeRecord, StoredEvent};
-use metasrv_store::schema::region::Region;
+use metasrv_proto::admin::{NodeRecord, StoredEvent};
 use metasrv_store::schema::{event, record};
 use metasrv_store::store::fenced::{CommitError, Write};
 use metasrv_store::store::{Change, Record};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
-use crate::channels::{LoopHandle, RegistrarRequest};
+use crate::channels::{PendingProcess, RegistrarRequest};
 use crate::fencing::Fencing;
-use crate::nodes::{Node, NodeTable, PastLeaseTracker, ProbeState};
+use crate::nodes::NodeTable;
 use crate::quarantine::Quarantine;
 use crate::routes::Routes;
-use crate::term::{Leadership, TermHandles, TermWriter};
-use storage_copies::NewProcess;
+use crate::term::TermHandles;
 
 pub use admission::{ExitNotStored, Handshake, ProcessStatus};
 pub(crate) use storage_index::StorageIndex;
@@ -51,34 +46,10 @@ pub(crate) use storage_index::StorageIndex;
 /// would delay all other writes.
 const MAX_CONCURRENT_RAISES: usize = 16;
 
-/// A process to be recorded.
-struct PendingProcess {
-    node: NodeKey,
-    process: Incarnation,
-    addr: String,
-    lock: Option<DirectoryLock>,
-    storage: Arc<str>,
-    instance: String,
-    location: String,
-    done: oneshot::Sender<()>,
-}
-
-/// A route to be written with a higher epoch.
-pub(crate) struct EpochRaise {
-    region: RegionId,
-    epoch: Epoch,
-}
-
 /// Admits the processes of datanodes, records their exits, and removes datanodes.
 pub struct Registrar {
-    /// The queue of the task that makes the writes.
-    requests: mpsc::Sender<RegistrarRequest>,
+    term: TermHandles,
     storages: StorageIndex,
-    leadership: Arc<Leadership>,
-    writer: Arc<TermWriter>,
-    clock: Arc<dyn Clock>,
-    metrics: Arc<Metrics>,
-    control: LoopHandle,
     nodes: Arc<NodeTable>,
     fencing: Arc<Fencing>,
     quarantine: Arc<Quarantine>,
@@ -93,14 +64,11 @@ impl Registrar {
         quarantine: &Arc<Quarantine>,
         routes: &Arc<Routes>,
     ) -> Registrar {
+        let storages = StorageIndex::default();
+        nodes.datanodes().for_each(|node| storages.update(node.key(), &node));
         Registrar {
-            requests: term.registrar.clone(),
-            storages: StorageIndex::default(),
-            leadership: Arc::clone(&term.leadership),
-            writer: Arc::clone(&term.writer),
-            clock: Arc::clone(&term.clock),
-            metrics: Arc::clone(&term.metrics),
-            control: term.control.clone(),
+            term: term.clone(),
+            storages,
             nodes: Arc::clone(nodes),
             fencing: Arc::clone(fencing),
             quarantine: Arc::clone(quarantine),
@@ -109,25 +77,21 @@ impl Registrar {
     }
 
     /// Returns the epoch raises needed before a restarted process takes over: each region's epoch plus one.
-    fn raises_for_successor(&self, node: &NodeKey) -> Vec<EpochRaise> {
+    fn raises_for_successor(&self, node: &NodeKey) -> Vec<Reported> {
         let Some(entry) = self.nodes.get(node) else { return Vec::new() };
         // With this safety rule disabled, every process is treated as the node's first.
-        let is_first = entry.holder.current().is_none();
+        let is_first = entry.process.current().is_none();
         if holds(Rule::SuccessorRaisesEpochs, is_first) {
             return Vec::new();
         }
-        entry
-            .regions
-            .iter()
-            .map(|(id, region)| EpochRaise { region: *id, epoch: region.epoch.next() })
-            .collect()
+        entry.regions.iter().map(|(id, it)| Reported { region: *id, epoch: it.epoch.next() }).collect()
     }
 
-    fn raises_above(&self, node: &NodeKey, held: &[Reported]) -> Vec<EpochRaise> {
+    fn raises_above(&self, node: &NodeKey, held: &[Reported]) -> Vec<Reported> {
         let Some(entry) = self.nodes.get(node) else { return Vec::new() };
         held.iter()
             .filter(|held| entry.regions.get(&held.region).is_some_and(|region| region.epoch < held.epoch))
-            .map(|held| EpochRaise { region: held.region, epoch: held.epoch.next() })
+            .map(|held| Reported { region: held.region, epoch: held.epoch.next() })
             .collect()
     }
 
@@ -138,27 +102,22 @@ impl Registrar {
             let mut batch = Vec::new();
             tokio::select! {
                 biased;
-                () = self.leadership.ended() => return,
-                received = requests.recv_many(&mut batch, self.writer.batch_size() + 1) => if received == 0 { return },
+                () = self.term.leadership.ended() => return,
+                received = requests.recv_many(&mut batch, self.term.writer.batch_size() + 1) => if received == 0 { return },
             }
             let nodes: Vec<NodeKey> = batch.iter().filter_map(RegistrarRequest::node).collect();
             let _serial = self.routes.lock().await;
             if let Err(error) = self.process_requests(batch).await {
-                tracing::warn!(term = %self.leadership.term(), %error, "failed to record new node processes; retrying at their next heartbeat");
+                tracing::warn!(term = %self.term.number(), %error, "failed to record new node processes; retrying at their next heartbeat");
             }
             for node in nodes {
                 if let Some(mut entry) = self.nodes.get_mut(&node) {
-                    entry.recording = false;
+                    entry.process.end_recording();
                 }
             }
             // Procedures send no instructions to a node while it is being recorded, so wake them now.
-            self.control.wake_procedures();
+            self.term.control.wake_procedures();
         }
-    }
-
-    /// Indexes the storage of a datanode that an earlier term has recorded.
-    pub(crate) fn index_storage(&self, key: &NodeKey, node: &Node) {
-        self.storages.update(key, node);
     }
 
     async fn process_requests(&self, batch: Vec<RegistrarRequest>) -> Result<(), CommitError> {
@@ -167,7 +126,7 @@ impl Registrar {
         for request in batch {
             match request {
                 RegistrarRequest::RaiseTerm(seen) => {
-                    result = result.and(self.writer.raise_counter(seen).await)
+                    result = result.and(self.term.writer.raise_counter(seen).await)
                 }
                 RegistrarRequest::Ended { node, ended, how, done } => {
                     let recorded = self.record_exit(&node, ended, &how).await;
@@ -192,26 +151,19 @@ impl Registrar {
                 RegistrarRequest::EndExemption(storage) => {
                     result = result.and(self.fencing.end_exemption(storage).await)
                 }
-                RegistrarRequest::Record { node, process, addr, lock, storage, instance, location, done } => {
+                RegistrarRequest::Record(mut pending) => {
+                    let (storage, instance) = (&pending.record.storage, &pending.record.storage_instance);
                     // Copy detection considers only recorded processes. Defer a process whose storage may be
                     // a copy of another one in this batch.
-                    let is_rival =
-                        |other: &PendingProcess| other.storage == storage && other.instance != instance;
+                    let is_rival = |PendingProcess { record, .. }: &PendingProcess| {
+                        record.storage == *storage && record.storage_instance != *instance
+                    };
                     if !instance.is_empty() && restarted.iter().any(is_rival) {
                         continue;
                     }
-                    let newcomer = NewProcess { node, process, storage: &storage, instance: &instance };
-                    if let Some(storage) = self.resolve_storage_id(newcomer, self.clock.now()) {
-                        restarted.push(PendingProcess {
-                            node,
-                            process,
-                            addr,
-                            lock,
-                            storage,
-                            instance,
-                            location,
-                            done,
-                        });
+                    if let Some(storage) = self.resolve_storage_id(&pending, self.term.now()) {
+                        pending.record.storage = storage.to_string();
+                        restarted.push(*pending);
                     }
                 }
             }
@@ -234,7 +186,7 @@ impl Registrar {
     ) -> Result<PendingProcess, CommitError> {
         let raises = self.raises_for_successor(&recording.node);
         let why = "the datanode restarted";
-        self.raise_epochs(&recording.node, &raises, Some(&recording.storage), why).await?;
+        self.raise_epochs(&recording.node, &raises, Some(&recording.record.storage), why).await?;
         Ok(recording)
     }
 
@@ -243,11 +195,11 @@ impl Registrar {
     async fn raise_epochs(
         &self,
         node: &NodeKey,
-        raises: &[EpochRaise],
+        raises: &[Reported],
         storage: Option<&str>,
         why: &str,
     ) -> Result<(), CommitError> {
-        for chunk in raises.chunks(self.writer.batch_size()) {
+        for chunk in raises.chunks(self.term.writer.batch_size()) {
             let mut writes = Vec::with_capacity(chunk.len().saturating_add(1));
             let mut events = Vec::with_capacity(chunk.len());
             let mut changed = Vec::with_capacity(chunk.len());
@@ -255,150 +207,75 @@ impl Registrar {
                 let Some(entry) = self.nodes.get(node) else { return Ok(()) };
                 for raise in chunk {
                     let Some(region) = entry.regions.get(&raise.region) else { continue };
-                    let on = storage.unwrap_or(&entry.storage);
-                    let region = region.with_attributes(self.routes.route_attributes(
-                        &entry,
-                        (raise.region, raise.epoch),
-                        on,
-                    ));
+                    let on = storage.unwrap_or(entry.storage.id());
+                    let about = self.routes.route_attributes(&entry, (raise.region, raise.epoch), on);
+                    let region = region.with_attributes(about);
                     let route = self.routes.route_record(node, raise.epoch, &region);
+                    let (key, value) = (self.term.keys().region(raise.region), record::encode_route(&route));
                     writes.push(Write {
-                        change: Change::Put {
-                            key: self.writer.keys().region(raise.region),
-                            value: record::encode_route(&route),
-                        },
+                        change: Change::Put { key, value },
                         expected_mod_revision: region.revision,
                     });
                     events.push(event::region_epoch_raised(node, raise.region, raise.epoch, why));
-                    changed.push((
-                        raise.region,
-                        raise.epoch,
-                        region.attributes,
-                        entry.is_unwritten(raise.region),
-                    ));
+                    changed.push((*raise, region.attributes, entry.regions.is_unwritten(raise.region)));
                 }
             }
-            writes.extend(self.writer.timeline_entry(events));
-            let revision = match self.writer.commit(writes).await {
+            writes.extend(self.term.writer.timeline_entry(events));
+            let revision = match self.term.writer.commit(writes).await {
                 Ok(revision) => revision,
                 Err(error) => {
                     if let CommitError::Conflict { found } = &error {
-                        let regions = changed.iter().map(|(region, ..)| *region);
+                        let regions = changed.iter().map(|(raise, ..)| raise.region);
                         self.routes.reconcile_routes(node, regions.zip(found.iter().map(Option::as_ref)));
                     }
                     return Err(error);
                 }
             };
             let Some(mut entry) = self.nodes.get_mut(node) else { return Ok(()) };
-            for (region, epoch, about, is_unwritten) in changed {
-                // If the store replied late, the route may already be newer. Never lower its epoch.
-                if entry.regions.get(&region).is_some_and(|region| region.epoch < epoch) {
-                    let under = |region: &mut Region| {
-                        *region = region.with_attributes(about).with_epoch(epoch, revision)
-                    };
-                    entry.regions.change(region, under);
-                    entry.clear_failure(region);
-                    if !is_unwritten {
-                        entry.unwritten.remove(&region);
-                    }
-                }
+            for (Reported { region, epoch }, about, is_unwritten) in changed {
+                entry.regions.raise_epoch(region, (epoch, revision), about, is_unwritten);
             }
-            // Send the new epochs with the next heartbeat response.
-            entry.openings.reset();
-            tracing::info!(term = %self.leadership.term(), %node, regions = chunk.len(), why, "epochs raised");
+            tracing::info!(term = %self.term.number(), %node, regions = chunk.len(), why, "epochs raised");
         }
         Ok(())
     }
 
-    /// Builds the stored record of a new process.
-    fn record_of(&self, pending: &PendingProcess) -> NodeRecord {
-        let PendingProcess { node, process, addr, lock, storage, instance, location, .. } = pending;
-        let former = self.nodes.get(node).and_then(|entry| entry.former_storage_for(storage));
-        let (former_storage, former_location) = former.map(|it| (it.id, it.location)).unwrap_or_default();
-        NodeRecord {
-            node_epoch: process.epoch,
-            incarnation_nonce: process.nonce,
-            addr: addr.clone(),
-            term: self.leadership.term().0,
-            directory_lock: lock.clone(),
-            ended: String::new(),
-            storage: storage.to_string(),
-            storage_instance: instance.clone(),
-            storage_location: location.clone(),
-            former_storage,
-            former_location,
-        }
-    }
-
-    async fn record_processes(&self, records: Vec<PendingProcess>) -> Result<(), CommitError> {
+    async fn record_processes(&self, mut records: Vec<PendingProcess>) -> Result<(), CommitError> {
         if records.is_empty() {
             return Ok(());
         }
-        let stored: Vec<NodeRecord> = records.iter().map(|pending| self.record_of(pending)).collect();
-        let writes = records
-            .iter()
-            .zip(&stored)
-            .map(|(PendingProcess { node, .. }, stored)| Write {
-                change: Change::Put { key: self.writer.keys().node(node), value: record::encode(stored) },
-                expected_mod_revision: self.nodes.get(node).map_or(0, |entry| entry.record_revision),
-            })
-            .collect();
-        let revision = match self.writer.commit(writes).await {
-            Ok(revision) => revision,
-            Err(error) => {
-                if let CommitError::Conflict { found } = &error {
-                    for (recording, found) in records.iter().zip(found) {
-                        self.reconcile_node(&recording.node, found.as_ref());
-                    }
-                }
-                return Err(error);
+        let mut writes = Vec::with_capacity(records.len());
+        for PendingProcess { node, record, .. } in &mut records {
+            let entry = self.nodes.get(node);
+            if let Some(former) = entry.as_ref().and_then(|entry| entry.storage.former_for(&record.storage)) {
+                (record.former_storage, record.former_location) = (former.id, former.location);
             }
-        };
-        for (PendingProcess { node, process, addr, lock, storage, instance, done, .. }, stored) in
-            records.into_iter().zip(stored)
-        {
-            self.clear_copy_warning(&node, &storage);
-            let mut entry = self.nodes.entry(node).or_default();
-            if entry.storage_info.former.is_some() {
+            writes.push(self.node_write(node, entry.map_or(0, |it| it.process.record_revision()), record));
+        }
+        let revision = self.commit_records(records.iter().map(|pending| &pending.node), writes).await?;
+        for PendingProcess { node, process, record, done } in records {
+            let addr = &record.addr;
+            self.clear_copy_warning(&node, &record.storage);
+            let mut entry = self.nodes.get_or_add(&node);
+            if entry.storage.info().former.is_some() {
                 self.nodes.clear_storage_warning(&node);
             }
-            entry.load_locations(&stored);
-            let cause_id = entry.lost_event.take().unwrap_or_default();
-            self.writer.queue_event(match entry.holder.current() {
-                None => event::node_joined(&node, &addr),
+            let cause_id = entry.liveness.lost_event().unwrap_or_default();
+            self.term.writer.queue_event(match entry.process.current() {
+                None => event::node_joined(&node, addr),
                 Some(_) => {
                     StoredEvent { cause_id, ..event::node_returned(&node, "a new process has started") }
                 }
             });
-            if entry.holder.current().is_none() {
-                entry.balance_history.joined_at = Some(self.clock.now());
-            }
-            let follows_exit = entry.holder.current().is_some() && !entry.is_leaving;
-            entry.balance_history.record_process(follows_exit, self.clock.now());
-            entry.write_health.record_restart();
-            self.metrics.found.clear(Kind::StartFailed, &node.to_string());
-            (entry.is_leaving, entry.in_transition_since) = (false, None);
-            entry.holder.record(process);
-            entry.record_revision = revision;
-            entry.process = Some(process);
-            entry.exit_proof = None;
-            entry.directory_lock = lock.map(Box::new);
-            entry.recording = false;
-            entry.failures = Default::default();
-            (entry.fences, entry.writes_past_lease, entry.port) = (false, false, ProbeState::Unknown);
-            entry.past_lease = PastLeaseTracker::default();
-            entry.set_storage_instance(&instance);
-            if entry.storage != storage {
-                entry.storage = storage;
-            }
+            self.term.found().clear(Kind::StartFailed, &node.to_string());
+            entry.admit(&record, revision, self.term.now());
             self.storages.update(&node, &entry);
-            entry.refresh_missing_data();
-            let without_data = entry.without_data.len();
+            let without_data = entry.regions.without_data().len();
             drop(entry);
-            tracing::info!(term = %self.leadership.term(), %node, node_epoch = process.epoch, addr, "process recorded");
+            tracing::info!(term = %self.term.number(), %node, node_epoch = process.epoch, addr, "process recorded");
             if without_data > 0 {
                 tracing::error!(
-                    term = %self.leadership.term(), %node, regions = without_data,
+                    term = %self.term.number(), %node, regions = without_data,
                     "a datanode restarted with a different storage; its regions wait for a datanode that \
                      has their data"
                 );
@@ -413,36 +290,13 @@ impl Registrar {
     /// Stores the exit of the node's recorded process, together with its event. The exit proof takes effect
     /// only after this write, so the next leader reaches the same decisions.
     async fn record_exit(&self, node: &NodeKey, ended: Incarnation, how: &str) -> Result<(), CommitError> {
-        let write = {
-            let Some(entry) = self.nodes.get(node) else { return Ok(()) };
-            if entry.holder.current() != Some(ended) || entry.is_dead() {
-                return Ok(());
-            }
-            self.node_write(
-                node,
-                &entry,
-                &NodeRecord { ended: how.to_owned(), ..self.node_record(&entry, ended) },
-            )
+        let Some(write) = self.rewrite(node, ended, |record| record.ended = how.to_owned()) else {
+            return Ok(());
         };
-        let exit_event = event::process_ended(node, how);
-        let revision = match self
-            .writer
-            .commit([write].into_iter().chain(self.writer.timeline_entry(vec![exit_event])).collect())
-            .await
-        {
-            Ok(revision) => revision,
-            Err(error) => {
-                if let CommitError::Conflict { found } = &error {
-                    self.reconcile_node(node, found.first().and_then(Option::as_ref));
-                }
-                return Err(error);
-            }
-        };
-        let mut entry = self.nodes.entry(*node).or_default();
-        entry.record_revision = revision;
-        entry.exit_proof = Some(Box::new(ExitProof { ended, proof: Proof::Reaped }));
-        drop(entry);
-        self.control.wake();
+        let event = self.term.writer.timeline_entry(vec![event::process_ended(node, how)]);
+        let revision = self.commit_records([node], [write].into_iter().chain(event).collect()).await?;
+        self.nodes.get_or_add(node).process.record_exit(ended, revision);
+        self.term.control.wake();
         Ok(())
     }
 
@@ -452,68 +306,72 @@ impl Registrar {
         process: Incarnation,
         storage: Arc<str>,
     ) -> Result<(), CommitError> {
-        let write = {
-            let Some(entry) = self.nodes.get(node) else { return Ok(()) };
-            if entry.holder.current() != Some(process) || entry.is_dead() || entry.storage == storage {
-                return Ok(());
-            }
-            self.node_write(
-                node,
-                &entry,
-                &NodeRecord { storage: storage.to_string(), ..self.node_record(&entry, process) },
-            )
-        };
-        let revision = self.writer.commit(vec![write]).await.inspect_err(|error| {
-            if let CommitError::Conflict { found } = error {
-                self.reconcile_node(node, found.first().and_then(Option::as_ref));
-            }
-        })?;
+        let write = self.rewrite(node, process, |record| record.storage = storage.to_string());
+        let is_renamed = self.nodes.get(node).is_some_and(|entry| *entry.storage.id() == storage);
+        let Some(write) = write.filter(|_| !is_renamed) else { return Ok(()) };
+        let revision = self.commit_records([node], vec![write]).await?;
         if let Some(mut entry) = self.nodes.get_mut(node) {
-            (entry.record_revision, entry.storage) = (revision, storage);
+            entry.process.adopt_record(revision, None);
+            entry.rename_storage(storage);
             self.storages.update(node, &entry);
-            entry.refresh_missing_data();
         }
         Ok(())
     }
 
-    /// Builds the stored record for a node's recorded process, with no exit status.
-    fn node_record(&self, entry: &Node, process: Incarnation) -> NodeRecord {
-        let former = entry.storage_info.former.clone();
-        let (former_storage, former_location) = former.map(|it| (it.id, it.location)).unwrap_or_default();
-        NodeRecord {
-            node_epoch: process.epoch,
-            incarnation_nonce: process.nonce,
-            addr: entry.addr.clone(),
-            term: self.leadership.term().0,
-            directory_lock: entry.directory_lock.as_deref().cloned(),
-            ended: String::new(),
-            storage: entry.storage.to_string(),
-            storage_instance: entry.storage_instance().to_owned(),
-            storage_location: entry.storage_info.location.clone(),
-            former_storage,
-            former_location,
-        }
+    /// Returns a record that names only a process and this term.
+    fn new_record(&self, Incarnation { epoch, nonce }: Incarnation) -> NodeRecord {
+        let term = self.term.number().0;
+        NodeRecord { node_epoch: epoch, incarnation_nonce: nonce, term, ..NodeRecord::default() }
     }
 
-    fn node_write(&self, node: &NodeKey, entry: &Node, record: &NodeRecord) -> Write {
-        Write {
-            change: Change::Put { key: self.writer.keys().node(node), value: record::encode(record) },
-            expected_mod_revision: entry.record_revision,
-        }
+    /// Builds the write that changes the record of `process`. Returns `None` if it has exited or was replaced.
+    fn rewrite(
+        &self,
+        node: &NodeKey,
+        process: Incarnation,
+        change: impl FnOnce(&mut NodeRecord),
+    ) -> Option<Write> {
+        let entry = self.nodes.get(node).filter(|entry| entry.process.is(process) && !entry.is_dead())?;
+        let mut record = NodeRecord {
+            addr: entry.labels.addr().to_owned(),
+            directory_lock: entry.process.directory_lock().cloned(),
+            ..entry.storage.add_to(self.new_record(process))
+        };
+        change(&mut record);
+        Some(self.node_write(node, entry.process.record_revision(), &record))
+    }
+
+    fn node_write(&self, node: &NodeKey, expected_mod_revision: i64, record: &NodeRecord) -> Write {
+        let change = Change::Put { key: self.term.keys().node(node), value: record::encode(record) };
+        Write { change, expected_mod_revision }
+    }
+
+    /// Commits writes that begin with the records of `nodes`. After a conflict, adopts the stored ones.
+    async fn commit_records(
+        &self,
+        nodes: impl IntoIterator<Item = &NodeKey>,
+        writes: Vec<Write>,
+    ) -> Result<i64, CommitError> {
+        self.term.writer.commit(writes).await.inspect_err(|error| {
+            if let CommitError::Conflict { found } = error {
+                nodes
+                    .into_iter()
+                    .zip(found)
+                    .for_each(|(node, found)| self.reconcile_node(node, found.as_ref()));
+            }
+        })
     }
 
     /// Adopts the stored record of a node after a write to it has conflicted. `None` means that it was deleted.
     pub fn reconcile_node(&self, node: &NodeKey, found: Option<&Record>) {
         let revision = found.map_or(0, |found| found.mod_revision);
-        let mut entry = self.nodes.entry(*node).or_default();
-        if entry.record_revision == revision {
+        let mut entry = self.nodes.get_or_add(node);
+        if entry.process.record_revision() == revision {
             return;
         }
-        tracing::error!(term = %self.leadership.term(), %node, "a node record was changed in the store by another writer");
-        entry.record_revision = revision;
-        if let Some(Ok(record)) = found.map(record::decode::<NodeRecord>) {
-            entry.holder =
-                Holder::recorded(Incarnation { epoch: record.node_epoch, nonce: record.incarnation_nonce });
-        }
+        tracing::error!(term = %self.term.number(), %node, "a node record was changed in the store by another writer");
+        let record = found.and_then(|found| record::decode::<NodeRecord>(found).ok());
+        let process = record.map(|it| Incarnation { epoch: it.node_epoch, nonce: it.incarnation_nonce });
+        entry.process.adopt_record(revision, process.map(Holder::recorded));
     }
 }

@@ -10,9 +10,7 @@ mod region_ids;
 
 use std::sync::Arc;
 
-use metasrv_base::metrics::Metrics;
 use metasrv_core::id::{Epoch, NodeKey, RegionId};
-use metasrv_core::time::Clock;
 use metasrv_proto::admin::{RouteRecord, StoredEvent};
 use metasrv_store::schema::event::{DataOutcome, RouteChange};
 use metasrv_store::schema::record;
@@ -23,11 +21,11 @@ use metasrv_store::store::fenced::{CommitError, Write};
 use metasrv_store::store::{Change, MAX_CHANGES};
 use parking_lot::Mutex;
 
-use crate::channels::{ControlError, LoopHandle};
+use crate::channels::ControlError;
 use crate::fencing::Fencing;
 use crate::followers::Followers;
 use crate::nodes::{Node, NodeTable};
-use crate::term::{Leadership, TermHandles, TermWriter};
+use crate::term::TermHandles;
 
 pub use create::{CreateError, NewRegions, no_candidate_reason};
 pub(crate) use dedicated::DedicatedStorages;
@@ -65,11 +63,7 @@ pub struct Routes {
     counter: tokio::sync::Mutex<RegionIdCounter>,
     /// Shares equal route attributes between regions.
     attribute_interner: Mutex<AttributeInterner>,
-    leadership: Arc<Leadership>,
-    writer: Arc<TermWriter>,
-    clock: Arc<dyn Clock>,
-    metrics: Arc<Metrics>,
-    control: LoopHandle,
+    term: TermHandles,
     nodes: Arc<NodeTable>,
     fencing: Arc<Fencing>,
     followers: Arc<Followers>,
@@ -86,11 +80,7 @@ impl Routes {
         Routes {
             counter: tokio::sync::Mutex::new(counter),
             attribute_interner: Mutex::default(),
-            leadership: Arc::clone(&term.leadership),
-            writer: Arc::clone(&term.writer),
-            clock: Arc::clone(&term.clock),
-            metrics: Arc::clone(&term.metrics),
-            control: term.control.clone(),
+            term: term.clone(),
             nodes: Arc::clone(nodes),
             fencing: Arc::clone(fencing),
             followers: Arc::clone(followers),
@@ -103,7 +93,7 @@ impl Routes {
             cluster_id: node.cluster.0,
             node_id: node.id.0,
             epoch: epoch.0,
-            term: self.leadership.term().0,
+            term: self.term.number().0,
             created_at_ms: region.created_at_ms,
             reason: region.attributes.reason.clone(),
             group: region.group().map(|group| (**group).to_owned()).unwrap_or_default(),
@@ -151,11 +141,11 @@ impl Routes {
             abouts.push(about);
         }
         writes.extend(others);
-        writes.extend(self.writer.timeline_entry(events));
+        writes.extend(self.term.writer.timeline_entry(events));
         if writes.len() > MAX_CHANGES {
             return Err(RelocateError::TooMany(writes.len()));
         }
-        let revision = match self.writer.commit(writes).await {
+        let revision = match self.term.writer.commit(writes).await {
             Ok(revision) => revision,
             Err(error) => {
                 if let CommitError::Conflict { found } = &error {
@@ -175,7 +165,8 @@ impl Routes {
     /// Builds the write for a route change. Returns `None` if the current route is not the expected one, or
     /// if the change does not raise the epoch.
     fn route_write(&self, change: &RouteChange) -> Option<(Write, Arc<RouteAttributes>)> {
-        let storage = self.nodes.get(&change.to).map(|entry| Arc::clone(&entry.storage)).unwrap_or_default();
+        let storage =
+            self.nodes.get(&change.to).map(|entry| Arc::clone(entry.storage.id())).unwrap_or_default();
         let entry = self.nodes.get(&change.from)?;
         let region = entry.regions.get(&change.region).filter(|region| region.epoch == change.from_epoch)?;
         if change.epoch <= change.from_epoch {
@@ -191,14 +182,15 @@ impl Routes {
                 source_served: None,
                 // Keep the source of a split or merge only if its keys are not taken over yet. Otherwise its
                 // values are older than the lost data.
-                takes_over: common.takes_over.clone().filter(|_| entry.has_pending_take_over(change.region)),
+                takes_over:
+                    common.takes_over.clone().filter(|_| entry.regions.has_pending_take_over(change.region)),
                 ..common
             })),
         };
         let about = if change.from == change.to { about } else { self.with_pin(about, change.pins) };
         let region = region.with_attributes(about);
         let route = self.route_record(&change.to, change.epoch, &region);
-        let key = self.writer.keys().region(change.region);
+        let key = self.term.keys().region(change.region);
         let change = Change::Put { key, value: record::encode_route(&route) };
         Some((Write { change, expected_mod_revision: region.revision }, region.attributes))
     }
@@ -208,36 +200,24 @@ impl Routes {
         let known = self.nodes.get(&from).and_then(|entry| {
             Some((
                 entry.regions.get(&id)?.with_attributes(about).with_epoch(epoch, revision),
-                entry.is_unwritten(id),
+                entry.regions.is_unwritten(id),
             ))
         });
         let Some((region, is_unwritten)) = known else { return };
         // Add the region to the new node first, so that no heartbeat or procedure ever sees it without a
         // route. No lease is granted under the old route any more.
         {
-            let mut entry = self.nodes.entry(to).or_default();
-            entry.kept_open.remove(&id);
-            entry.regions.release(&id);
-            entry.without_data.remove(&id);
-            entry.clear_failure(id);
+            let mut entry = self.nodes.get_or_add(&to);
             self.nodes.insert_route(&to, &mut entry, id, region);
-            if is_unwritten || data == DataOutcome::Lost {
-                entry.unwritten.insert(id);
-            } else {
-                entry.unwritten.remove(&id);
-            }
-            entry.openings.rerouted();
+            entry.regions.record_arrival(id, is_unwritten || data == DataOutcome::Lost);
         }
         if from != to
             && let Some(mut entry) = self.nodes.get_mut(&from)
         {
             self.nodes.remove_route(&from, &mut entry, id);
-            entry.without_data.remove(&id);
-            entry.unwritten.remove(&id);
-            entry.clear_failure(id);
-            entry.balance_history.record_departure(id);
+            entry.history.record_departure(id);
         }
-        tracing::debug!(term = %self.leadership.term(), region = %id, %from, %to, %epoch, "route changed");
+        tracing::debug!(term = %self.term.number(), region = %id, %from, %to, %epoch, "route changed");
     }
 
     /// Waits for running creations, splits, merges and drops, and keeps further ones out.

@@ -12,9 +12,8 @@ mod unreadable_records;
 
 use std::sync::Arc;
 
-use dashmap::DashMap;
 use metasrv_base::peer::PeerConnector;
-use metasrv_core::id::{Fence, NodeId, NodeKey, Role, Term};
+use metasrv_core::id::{Fence, NodeId, NodeKey, Term};
 use metasrv_core::lease::LeadershipLease;
 use metasrv_core::procedure::instruction::RegionLeader;
 use metasrv_core::time::BootTime;
@@ -29,7 +28,6 @@ use tokio::task::JoinSet;
 use crate::channels::{LeaderRequest, LoopHandle};
 use crate::leader::{Inheritance, Leader};
 use crate::mailbox::HeartbeatMailbox;
-use crate::nodes::Node;
 use crate::term::{Leadership, OldLeasesExpiredAt, TermHandles, TermWriter};
 use begin::TermStart;
 use load::load;
@@ -135,9 +133,6 @@ impl PreparedTerm {
         let term = Term(own.record.term);
         candidate.metrics.leader.set(1);
         candidate.metrics.term.set(i64::try_from(term.0).unwrap_or(i64::MAX));
-        // This must precede the first grant, so that leases which an earlier term was revoking are not
-        // renewed.
-        apply_inherited_procedures(&agenda.procedures, &nodes);
         let (control, requests_to_loop) = LoopHandle::new();
         let old_leases = OldLeasesExpiredAt::new(read_back, wait, unrecorded_wait);
         let leadership = Arc::new(Leadership::new(
@@ -172,13 +167,16 @@ impl PreparedTerm {
             stored,
             candidate.adaptive_lease,
         ));
+        // This must precede the first grant, so that leases which an earlier term was revoking are not
+        // renewed.
+        apply_inherited_procedures(&agenda.procedures, &leader);
         leader.registrar().finish_decommissions(&agenda.node_settings);
         leader.quarantine().inherit_quarantine();
         for node in leader.nodes().iter() {
             leader.writer().sidecar_names().insert(node.key(), node.sidecar_name());
         }
         leader.metrics().heartbeat_interval.set(leader.nodes().heartbeat_interval().as_secs_f64());
-        let regions = index_nodes(&leader);
+        let regions = set_pace(&leader);
         leader.metrics().regions.set(i64::try_from(regions).unwrap_or(i64::MAX));
         tracing::info!(
             %term, nodes = leader.nodes().len(), regions, settled_in = %wait,
@@ -207,12 +205,10 @@ impl PreparedTerm {
     }
 }
 
-/// Fills the storage index, and sets the length of leases and the pace of UDP renewals before the first datanode
-/// connects. Returns the number of regions.
-fn index_nodes(leader: &Leader) -> usize {
+/// Sets the length of leases and the pace of UDP renewals before the first datanode connects. Returns the number of regions.
+fn set_pace(leader: &Leader) -> usize {
     let (mut datanodes, mut holders, mut regions) = (0, 0, 0);
-    for entry in leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode) {
-        leader.registrar().index_storage(entry.key(), &entry);
+    for entry in leader.nodes().datanodes() {
         datanodes += 1;
         holders += usize::from(!entry.regions.is_empty());
         regions += entry.regions.len();
@@ -227,17 +223,15 @@ fn index_nodes(leader: &Leader) -> usize {
 ///
 /// Also starts watching the migrating regions. A node can report before the control loop first runs, and does
 /// not report again for a full heartbeat interval.
-fn apply_inherited_procedures(inherited: &[Versioned<ProcedureRecord>], nodes: &DashMap<NodeKey, Box<Node>>) {
+fn apply_inherited_procedures(inherited: &[Versioned<ProcedureRecord>], leader: &Leader) {
     for held in inherited {
         let stored = match StoredProcedure::from_record(&held.value) {
             Ok(StoredProcedure::Migration(stored)) => stored,
             // A datanode requests a drain when it shuts down gracefully. Its silence must not count towards
             // the failover brake.
             Ok(StoredProcedure::Drain(stored)) if stored.leaving_nonce != 0 => {
-                if let Some(mut node) = nodes.get_mut(&NodeKey::datanode(stored.cluster, stored.drain.node)) {
-                    node.is_leaving |=
-                        node.holder.current().is_some_and(|it| it.nonce == stored.leaving_nonce);
-                }
+                let node = NodeKey::datanode(stored.cluster, stored.drain.node);
+                leader.registrar().announce_leave(&node, stored.leaving_nonce);
                 continue;
             }
             Ok(StoredProcedure::Drain(_)) | Err(_) => continue,
@@ -245,16 +239,14 @@ fn apply_inherited_procedures(inherited: &[Versioned<ProcedureRecord>], nodes: &
         let migration = &stored.migration;
         let key = |node: NodeId| NodeKey::datanode(stored.cluster, node);
         for node in [migration.from, migration.to] {
-            nodes.entry(key(node)).or_default().watched.entry(migration.region).or_default();
+            leader.nodes().watch_region(&key(node), migration.region);
         }
-        if let Some(RegionLeader { node, epoch }) = migration.withholds()
-            && let Some(mut entry) = nodes.get_mut(&key(node))
-            && entry.regions.get(&migration.region).is_some_and(|region| region.epoch == epoch)
-        {
-            entry.regions.withhold(migration.region);
+        if let Some(RegionLeader { node, epoch }) = migration.withholds() {
+            let region = migration.region;
+            leader.leases().withhold_if(&key(node), region, |it| it.regions.is_routed(region, epoch));
         }
         for node in [migration.from, migration.to].into_iter().filter(|node| migration.keeps_open(*node)) {
-            nodes.entry(key(node)).or_default().kept_open.insert(migration.region);
+            leader.nodes().keep_open(&key(node), migration.region, true);
         }
     }
 }

@@ -11,8 +11,11 @@ mod writer;
 
 use std::sync::Arc;
 
+use metasrv_base::conditions::Conditions;
 use metasrv_base::metrics::Metrics;
-use metasrv_core::time::Clock;
+use metasrv_core::id::Term;
+use metasrv_core::time::{BootTime, Clock};
+use metasrv_store::schema::keys::Keys;
 use tokio::sync::mpsc;
 
 use crate::channels::{LoopHandle, RegistrarRequest};
@@ -24,7 +27,8 @@ pub use resign::{NextTerm, Resignation, SuccessionError, hand_over, resign};
 pub(crate) use writer::OwnTermRecord;
 pub use writer::{HistoryEntrySize, TermWriter};
 
-/// The handles from which each part of the leader takes those that it uses.
+/// The handles that all parts of the leader share.
+#[derive(Clone)]
 pub(crate) struct TermHandles {
     pub leadership: Arc<Leadership>,
     pub writer: Arc<TermWriter>,
@@ -32,4 +36,22 @@ pub(crate) struct TermHandles {
     pub metrics: Arc<Metrics>,
     pub control: LoopHandle,
     pub registrar: mpsc::Sender<RegistrarRequest>,
+}
+
+impl TermHandles {
+    pub fn number(&self) -> Term {
+        self.leadership.term()
+    }
+
+    pub fn now(&self) -> BootTime {
+        self.clock.now()
+    }
+
+    pub fn keys(&self) -> &Keys {
+        self.writer.keys()
+    }
+
+    pub fn found(&self) -> &Conditions {
+        &self.metrics.found
+    }
 }

@@ -13,7 +13,7 @@ mod settling;
 use std::sync::Arc;
 use std::time::Duration;
 
-use metasrv_core::id::{ClusterId, Fence, NodeKey, RegionId, Role, Term};
+use metasrv_core::id::{Fence, NodeKey, RegionId, Role, Term};
 use metasrv_core::lease::LeadershipLease;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{CandidateRecord, NodeLeaseRecord, NodeRecord, RouteRecord, TermRecord};
@@ -43,18 +43,18 @@ async fn a_process_is_recorded_before_it_is_granted_anything() {
     routes(&store, 1, 1..4).await;
     let (leader, _tasks) = lead(&store).await;
     assert!(
-        leader.leases().grant(&node(1), process(7), reported(1..4, 3)).is_none(),
+        grant(&leader, &node(1), process(7), reported(1..4, 3)).is_none(),
         "granted before it was recorded"
     );
     assert_eq!(identify(&leader, 1, 7).await, ProcessStatus::Current);
     let record: NodeRecord = stored(&store, keys().node(&node(1))).await;
     assert_eq!((record.node_epoch, record.incarnation_nonce), (7, 7));
-    let granted = leader.leases().grant(&node(1), process(7), reported(1..4, 3)).unwrap();
+    let granted = grant(&leader, &node(1), process(7), reported(1..4, 3)).unwrap();
     assert_eq!(granted.renewed, reported(1..4, 3));
-    assert!(leader.leases().grant(&node(1), process(8), reported(1..4, 3)).is_none(), "another process");
+    assert!(grant(&leader, &node(1), process(8), reported(1..4, 3)).is_none(), "another process");
     leader.leadership().stop_granting();
     assert!(
-        leader.leases().grant(&node(1), process(7), reported(1..4, 3)).is_none(),
+        grant(&leader, &node(1), process(7), reported(1..4, 3)).is_none(),
         "granted after it had stopped"
     );
 }
@@ -65,13 +65,10 @@ async fn a_successor_waits_for_the_lease_and_gets_raised_epochs() {
     routes(&store, 1, 1..301).await;
     let (leader, _tasks) = lead(&store).await;
     assert_eq!(identify(&leader, 1, 7).await, ProcessStatus::Current);
-    assert!(leader.leases().grant(&node(1), process(7), reported(1..301, 3)).is_some());
+    assert!(grant(&leader, &node(1), process(7), reported(1..301, 3)).is_some());
     let granted_at = leader.clock().now();
     assert_eq!(identify(&leader, 1, 8).await, ProcessStatus::Waiting);
-    assert!(
-        leader.leases().grant(&node(1), process(7), reported(1..301, 3)).is_none(),
-        "the predecessor is done"
-    );
+    assert!(grant(&leader, &node(1), process(7), reported(1..301, 3)).is_none(), "the predecessor is done");
     assert_eq!(identify(&leader, 1, 7).await, ProcessStatus::Stale(8));
     while identify(&leader, 1, 8).await != ProcessStatus::Current {
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -81,7 +78,7 @@ async fn a_successor_waits_for_the_lease_and_gets_raised_epochs() {
         let route: RouteRecord = stored(&store, keys().region(RegionId(region))).await;
         assert_eq!(route.epoch, 4);
     }
-    let granted = leader.leases().grant(&node(1), process(8), reported(1..301, 3)).unwrap();
+    let granted = grant(&leader, &node(1), process(8), reported(1..301, 3)).unwrap();
     assert_eq!((granted.renewed, granted.to_open), (vec![], reported(1..301, 4)), "opened anew, not renewed");
 }
 
@@ -111,14 +108,14 @@ async fn routes_that_were_set_back_are_raised_above_what_the_node_holds() {
     routes(&store, 1, 1..3).await;
     let (leader, _tasks) = lead(&store).await;
     assert_eq!(identify(&leader, 1, 7).await, ProcessStatus::Current);
-    let granted = leader.leases().grant(&node(1), process(7), reported(1..3, 10)).unwrap();
+    let granted = grant(&leader, &node(1), process(7), reported(1..3, 10)).unwrap();
     assert_eq!(granted.renewed, [], "renewed under an epoch that is not committed");
-    while leader.nodes().get(&node(1)).unwrap().recording {
+    while leader.nodes().get(&node(1)).unwrap().process.is_recording() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let granted = leader.leases().grant(&node(1), process(7), reported(1..3, 10)).unwrap();
+    let granted = grant(&leader, &node(1), process(7), reported(1..3, 10)).unwrap();
     assert_eq!(granted.to_open, reported(1..3, 11));
-    let granted = leader.leases().grant(&node(1), process(7), reported(1..3, 11)).unwrap();
+    let granted = grant(&leader, &node(1), process(7), reported(1..3, 11)).unwrap();
     assert_eq!(granted.renewed, reported(1..3, 11));
 }
 
@@ -173,8 +170,8 @@ async fn a_node_known_from_its_lease_alone_is_known_but_holds_nothing() {
     let (leader, _tasks) = lead(&store).await;
     {
         let known = leader.nodes().get(&node(1)).unwrap();
-        assert_eq!((known.addr.as_str(), known.process.map(|process| process.epoch)), ("h:1", Some(7)));
-        assert_eq!(known.holder.current(), None, "nothing may be granted to it before it is recorded");
+        assert_eq!((known.labels.addr(), known.labels.sender().map(|it| it.epoch)), ("h:1", Some(7)));
+        assert_eq!(known.process.current(), None, "nothing may be granted to it before it is recorded");
     }
     // A heartbeat replaces the node's lease record, whether or not that was readable.
     for id in [1, 2] {
@@ -192,7 +189,7 @@ async fn frontends_are_known_to_the_next_leader_and_forgotten_when_they_left_or_
     let store = Arc::new(MemoryStore::default());
     let frontend = |id| NodeKey { role: Role::Frontend, ..node(id) };
     let heard = |leader: &Leader, key: NodeKey| {
-        leader.reports().on_heartbeat(&key, None, "h:1", None, leader.clock().now(), 1)
+        leader.reports().on_heartbeat(&key, None, "h:1", None, leader.clock().now(), 1);
     };
     let leased = async || store.list(&keys().leases()).await.unwrap().records.len();
     let (first, _tasks) = lead(&store).await;

@@ -14,8 +14,7 @@ use metasrv_store::schema::event::new_event;
 
 use super::background::{commit_and_reply, origin};
 use super::queue::Command;
-use crate::context::Context;
-use crate::context::settings::{self, BalanceMode, ReportTarget, SettingSubject};
+use crate::context::settings::{self, BalanceMode, OperatorSettings, ReportTarget, SettingSubject};
 use crate::context::view::LONG_WALK_REGIONS;
 use crate::procedures::runner::Origin;
 use crate::procedures::unpin::UnpinSpec;
@@ -37,7 +36,8 @@ impl Command for GetBalanceRequest {
             return answer(reply, Err(ControlError::Busy));
         }
         state.balance_previews += 1;
-        let (setting, view) = (describe_setting(&state.cx), ClusterView::capture(&state.cx, Vec::new(), now));
+        let (setting, view) =
+            (describe_setting(&state.cx.settings), ClusterView::capture(&state.cx, Vec::new(), now));
         let is_long = view.regions() > LONG_WALK_REGIONS;
         state.command_tasks.compute(&state.cx.leader, is_long, move || {
             let response = balance::preview(&view, ClusterId(self.cluster_id), setting, now);
@@ -66,24 +66,24 @@ impl Command for SetBalanceRequest {
         }
         let change_origin = origin(cx, &self.reason, now);
         let Some(change) = cx.settings.set_balance(cx.leader.writer().keys(), mode, change_origin) else {
-            return answer(reply, Ok(describe_setting(cx)));
+            return answer(reply, Ok(describe_setting(&cx.settings)));
         };
         let why = if self.reason.is_empty() { self.mode } else { format!("{}: {}", self.mode, self.reason) };
         let report = ReportTarget::History(new_event(EventKind::BalanceChanged, &why));
         let commit = settings::commit(Arc::clone(&cx.leader), change, report);
         commit_and_reply(state, commit, reply, |state| {
             state.cx.publish_balance_mode();
-            describe_setting(&state.cx)
+            describe_setting(&state.cx.settings)
         });
     }
 }
 
-fn describe_setting(cx: &Context) -> GetBalanceResponse {
-    let record = cx.settings.balance_record().cloned();
+fn describe_setting(settings: &OperatorSettings) -> GetBalanceResponse {
+    let record = settings.balance_record().cloned();
     let is_default = record.is_none();
     let record = record.unwrap_or_default();
     GetBalanceResponse {
-        mode: cx.settings.balance_mode().name().to_owned(),
+        mode: settings.balance_mode().name().to_owned(),
         is_default,
         actor: record.actor,
         reason: record.reason,
@@ -133,10 +133,8 @@ impl Command for UnpinRegionsRequest {
         let mut regions = BTreeSet::new();
         for region in self.region_ids.into_iter().map(RegionId) {
             let Some((_, route)) = state.cx.leader.nodes().find_route(region) else {
-                return answer(
-                    reply,
-                    Err(ControlError::NotFound(state.cx.leader.nodes().region_not_found(region))),
-                );
+                let why = state.cx.leader.nodes().region_not_found(region);
+                return answer(reply, Err(ControlError::NotFound(why)));
             };
             regions.extend(route.attributes.pinned.then_some(region));
         }

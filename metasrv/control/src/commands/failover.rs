@@ -7,7 +7,7 @@ use metasrv_base::format::format_duration;
 use metasrv_base::limits::MAX_FAILOVER_PAUSE;
 use metasrv_core::failover_brake::{BrakeDecision, PauseReason};
 use metasrv_core::id::{ClusterId, RegionId};
-use metasrv_core::pool::{Pool, PoolKey};
+use metasrv_core::pool::PoolKey;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::set_failover_request::Order;
 use metasrv_proto::admin::{
@@ -36,7 +36,7 @@ impl Command for SetFailoverRequest {
     fn run(self, state: &mut ControlState, reply: Reply<GetFailoverResponse>, now: BootTime) {
         let cx = &mut state.cx;
         let brake_holds =
-            !matches!(cx.brake_alone(cx.worst_pool(|_| true), now), BrakeDecision::Proceed { .. });
+            !matches!(cx.brake_alone(cx.pools.worst(|_| true), now), BrakeDecision::Proceed { .. });
         let change_origin = origin(cx, &self.reason, now);
         let (pauses, lasts_ms) = match self.order {
             Some(Order::PauseMs(ms)) => (true, ms),
@@ -131,7 +131,7 @@ impl Command for AssessKeyspaceRequest {
         assessment::assess(state, now);
         let cx = &state.cx;
         let response = keyspace_health::assess(cx, &self.keyspace, now).map(|(response, pools)| {
-            let failover = pool_verdict(cx, cx.worst_pool(|pool| pools.contains(pool)), Vec::new(), now);
+            let failover = pool_verdict(cx, cx.pools.worst(|pool| pools.contains(pool)), Vec::new(), now);
             AssessKeyspaceResponse { failover: Some(failover), ..response }
         });
         answer(reply, response);
@@ -178,7 +178,7 @@ fn failover_state(state: &mut ControlState, cluster: Option<ClusterId>) -> GetFa
 fn failover_verdict(state: &mut ControlState) -> GetFailoverResponse {
     let now = state.cx.leader.clock().now();
     let causes = assessment::assess(state, now).causes;
-    pool_verdict(&state.cx, state.cx.worst_pool(|_| true), causes, now)
+    pool_verdict(&state.cx, state.cx.pools.worst(|_| true), causes, now)
 }
 
 /// Returns the state of automatic failover in one pool. `None` stands for a pool without silent members.
@@ -188,7 +188,7 @@ fn pool_verdict(
     mut causes: Vec<Cause>,
     now: BootTime,
 ) -> GetFailoverResponse {
-    let counts = pool.and_then(|key| cx.pools.get(key)).map_or(cx.node_counts, Pool::counts);
+    let counts = cx.pools.counts(pool);
     let mut holds = holds::failover_holds(cx, pool, false, now);
     holds.retain(|hold| causes.iter().all(|it| it.code != hold.code));
     causes.extend(holds);

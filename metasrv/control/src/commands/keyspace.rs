@@ -18,7 +18,7 @@ use crate::procedures::split::{SplitPoint, SplitSpec};
 use crate::procedures::undo::UndoSpec;
 use crate::procedures::{Action, Receipt};
 use crate::state::ControlState;
-use metasrv_leader::{ControlError, RangeRegion, Reply, SplitOrigin, answer};
+use metasrv_leader::{ControlError, Leader, RangeRegion, Reply, SplitOrigin, answer};
 
 /// Splits a region. A split at the key of a failing merge undoes that merge. Replies when the routes are
 /// stored.
@@ -27,7 +27,7 @@ impl Command for SplitRequest {
 
     fn run(self, state: &mut ControlState, reply: Reply<SplitResponse>, now: BootTime) {
         let cx = &mut state.cx;
-        let piece = match region_to_split(cx, &self) {
+        let piece = match region_to_split(&cx.leader, &self) {
             Ok(piece) => piece,
             Err(error) => return answer(reply, Err(error)),
         };
@@ -56,7 +56,7 @@ impl Command for MergeRequest {
 
     fn run(self, state: &mut ControlState, reply: Reply<MergeResponse>, now: BootTime) {
         let cx = &mut state.cx;
-        let (left, right) = match regions_to_merge(cx, &self) {
+        let (left, right) = match regions_to_merge(&cx.leader, &self) {
             Ok(pair) => pair,
             Err(error) => return answer(reply, Err(error)),
         };
@@ -94,7 +94,7 @@ impl Command for ConfirmRestoreRequest {
     }
 }
 
-fn region_to_split(cx: &Context, request: &SplitRequest) -> Result<RangeRegion, ControlError> {
+fn region_to_split(leader: &Leader, request: &SplitRequest) -> Result<RangeRegion, ControlError> {
     let SplitRequest { keyspace, at, region_id, .. } = request;
     let missing = |what: String| {
         ControlError::NotFound(format!(
@@ -102,29 +102,30 @@ fn region_to_split(cx: &Context, request: &SplitRequest) -> Result<RangeRegion, 
         ))
     };
     if at.is_empty() {
-        let found = find_region(cx, keyspace, |region, _| region == RegionId(*region_id))?;
+        let found = find_region(leader, keyspace, |region, _| region == RegionId(*region_id))?;
         return found.ok_or_else(|| missing(format!("region {region_id}")));
     }
-    let found = find_region(cx, keyspace, |_, range| range.has(at))?;
-    let piece = found.ok_or_else(|| missing(format!("region for {}", format_bound_of(cx, keyspace, at))))?;
+    let found = find_region(leader, keyspace, |_, range| range.has(at))?;
+    let piece =
+        found.ok_or_else(|| missing(format!("region for {}", format_bound_of(leader, keyspace, at))))?;
     check_split_key(at, &piece)?;
     Ok(piece)
 }
 
 fn regions_to_merge(
-    cx: &Context,
+    leader: &Leader,
     request: &MergeRequest,
 ) -> Result<(RangeRegion, RangeRegion), ControlError> {
     let MergeRequest { keyspace, at, .. } = request;
     let is_bound = |_: RegionId, range: &PackedRange| !at.is_empty() && range.start() == at;
-    let right = find_region(cx, keyspace, is_bound)?.ok_or_else(|| {
+    let right = find_region(leader, keyspace, is_bound)?.ok_or_else(|| {
         ControlError::NotFound(format!(
             "no region of keyspace {keyspace} begins at {}. Run `metactl keyspace show {keyspace}` to list the \
              bounds",
-            format_bound_of(cx, keyspace, at)
+            format_bound_of(leader, keyspace, at)
         ))
     })?;
-    let left = find_region(cx, keyspace, |_, range| range.end() == at)?.ok_or_else(|| {
+    let left = find_region(leader, keyspace, |_, range| range.end() == at)?.ok_or_else(|| {
         ControlError::Refused(format!(
             "no region of keyspace {keyspace} ends at {}, so its ranges have a gap. Run `metactl fsck`",
             format_bound(at, right.range.hashed)
@@ -134,17 +135,17 @@ fn regions_to_merge(
 }
 
 /// Formats a bound in the notation of the keyspace.
-fn format_bound_of(cx: &Context, keyspace: &str, bound: &[u8]) -> String {
-    let any = cx.leader.keyspaces().find_range_region(keyspace, |_, _| true).ok().flatten();
+fn format_bound_of(leader: &Leader, keyspace: &str, bound: &[u8]) -> String {
+    let any = leader.keyspaces().find_range_region(keyspace, |_, _| true).ok().flatten();
     format_bound(bound, any.is_some_and(|piece| piece.range.hashed))
 }
 
 fn find_region(
-    cx: &Context,
+    leader: &Leader,
     keyspace: &str,
     is_it: impl Fn(RegionId, &PackedRange) -> bool,
 ) -> Result<Option<RangeRegion>, ControlError> {
-    cx.leader
+    leader
         .keyspaces()
         .find_range_region(keyspace, is_it)
         .map_err(|error| ControlError::NotFound(error.to_string()))
@@ -153,10 +154,10 @@ fn find_region(
 /// Returns the keys that a region has failed to take over, if it still owes that take-over.
 fn failing_take_over(cx: &Context, piece: &RangeRegion) -> Option<KeyRange> {
     let entry = cx.leader.nodes().get(&piece.node)?;
-    let has_failed = entry.failure(piece.region).is_some() || cx.take_overs.has_failed(piece.region);
+    let has_failed = entry.regions.failure(piece.region).is_some() || cx.take_overs.has_failed(piece.region);
     let route = entry
         .regions
         .get(&piece.region)
-        .filter(|_| has_failed && entry.has_pending_take_over(piece.region))?;
+        .filter(|_| has_failed && entry.regions.has_pending_take_over(piece.region))?;
     route.attributes.takes_over.as_ref()?.range.clone()
 }

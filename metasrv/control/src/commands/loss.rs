@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_base::format::format_duration;
-use metasrv_core::detector::Health;
 use metasrv_core::id::{Epoch, NodeKey, RegionId};
 use metasrv_core::placement::{Candidate, Group, Needs, Placer};
 use metasrv_core::procedure::Kind as ProcedureKind;
@@ -29,7 +28,7 @@ use crate::context::Context;
 use crate::context::view::{self, RegionSnapshot};
 use crate::failover;
 use crate::state::ControlState;
-use metasrv_leader::{Node, Reply, answer, no_candidate_reason};
+use metasrv_leader::{Leader, Node, Reply, answer, no_candidate_reason};
 
 /// Time for which a request holds the failover of a region. Each failover would restart the wait for the
 /// region's lease.
@@ -64,7 +63,7 @@ impl Command for AcceptLossRequest {
                 Ok(route) => route,
                 Err(error) => return answer(reply, Err(error)),
             };
-            let mut loss = describe(cx, region, &node, epoch);
+            let mut loss = describe(&cx.leader, region, &node, epoch);
             match choose_new_owner(cx, region, &node, epoch, now) {
                 Err(LossRefusal::Final(why)) => loss.refusal = why,
                 Err(LossRefusal::Temporary(why)) => {
@@ -102,11 +101,11 @@ impl Command for AcceptLossRequest {
             for batch in changes.chunks(leader.writer().batch_size()) {
                 let (routes, events): (Vec<RouteChange>, Vec<StoredEvent>) = batch.iter().cloned().unzip();
                 for change in &routes {
-                    leader.nodes().withhold(&change.from, change.region, true);
+                    leader.leases().withhold(&change.from, change.region);
                 }
                 if let Err(error) = leader.routes().change_routes(&routes, Vec::new(), events).await {
                     for change in &routes {
-                        leader.nodes().withhold(&change.from, change.region, false);
+                        leader.leases().resume(&change.from, change.region);
                     }
                     return Err(error.into());
                 }
@@ -131,24 +130,24 @@ fn brief_claim(cx: &Context, region: RegionId) -> Option<&'static str> {
         .then_some("a split or merge of the region is being stored or undone")
 }
 
-fn describe(cx: &Context, region: RegionId, node: &NodeKey, epoch: Epoch) -> RegionLoss {
-    let entry = cx.leader.nodes().get(node);
+fn describe(leader: &Leader, region: RegionId, node: &NodeKey, epoch: Epoch) -> RegionLoss {
+    let entry = leader.nodes().get(node);
     RegionLoss {
         region_id: region.0,
         cluster_id: node.cluster.0,
         storage: entry.as_ref().map(|entry| entry.storage_of(region).to_owned()).unwrap_or_default(),
         last_node: node.id.0,
-        last_node_heard_ms: entry.as_ref().map_or(0, |entry| entry.last_activity_ms),
+        last_node_heard_ms: entry.as_ref().map_or(0, |entry| entry.liveness.last_activity_ms()),
         epoch: epoch.0,
-        drops: entry.as_ref().map(|entry| describe_dropped_data(cx, entry, region)).unwrap_or_default(),
+        drops: entry.as_ref().map(|entry| describe_dropped_data(leader, entry, region)).unwrap_or_default(),
         ..RegionLoss::default()
     }
 }
 
 /// Says what the region gives up. Only a datanode that has the storage knows the details.
-fn describe_dropped_data(cx: &Context, node: &Node, region: RegionId) -> String {
-    let behind = cx.leader.recovery().status().behind.get(&region).cloned();
-    match (behind, node.failure(region).filter(|_| !node.lacks_data_of(region))) {
+fn describe_dropped_data(leader: &Leader, node: &Node, region: RegionId) -> String {
+    let behind = leader.recovery().status().behind.get(&region).cloned();
+    match (behind, node.regions.failure(region).filter(|_| !node.regions.lacks_data_of(region))) {
         (Some(why), _) => format!(
             "the writes that the storage lacks, and the keys that it has in other regions. `metactl recover` keeps those \
              keys. The datanode reports: {why}"
@@ -156,10 +155,10 @@ fn describe_dropped_data(cx: &Context, node: &Node, region: RegionId) -> String 
         (None, Some(failure)) => {
             format!("what cannot be read, and nothing else. The datanode reports: {}", failure.why)
         }
-        (None, None) if node.write_health.failing.contains(region) => {
+        (None, None) if node.health.failing().contains(region) => {
             format!(
                 "what cannot be read, and nothing else. The datanode reports: {}",
-                node.write_health.request_error
+                node.health.request_error()
             )
         }
         (None, None) => format!("all its data, which is in {}", node.storage_name_of(region)),
@@ -183,15 +182,14 @@ fn choose_new_owner(
         let entry = cx.leader.nodes().get(node).ok_or_else(|| format!("the leader does not know {name}"))?;
         if cx.leader.nodes().is_writable(&entry, region, now) {
             // The same process gets the next epoch, so no lease has to expire.
-            if entry.write_health.failing.contains(region) && epoch.next() > epoch {
+            if entry.health.failing().contains(region) && epoch.next() > epoch {
                 return Ok(*node);
             }
             return Err(format!("{name} writes to the region, so nothing is lost").into());
         }
-        let health = cx.leader.nodes().health(&entry, &cx.leader.nodes().silence_clock(), now);
-        let is_gone = entry.is_dead() || matches!(health, Health::Lost { .. });
-        let fails = entry.failure(region).is_some();
-        (entry.storage_of(region).to_owned(), entry.lacks_data_of(region), fails, is_gone)
+        let is_gone = cx.leader.nodes().is_down(&entry, now);
+        let fails = entry.regions.failure(region).is_some();
+        (entry.storage_of(region).to_owned(), entry.regions.lacks_data_of(region), fails, is_gone)
     };
     let is_here = !is_gone && fails && !lacks_data;
     if !is_gone && !lacks_data && !fails {
@@ -224,7 +222,8 @@ fn choose_new_owner(
     // The region begins without data, so any storage will do. Its keyspace and zones still apply.
     let snapshot = RegionSnapshot::lookup(&cx.leader, node, region);
     let needs = Needs { storage: "", ..snapshot.needs() };
-    if !is_gone && (!needs.range || cx.leader.nodes().get(node).is_some_and(|entry| entry.supports_ranges)) {
+    let takes_ranges = cx.leader.nodes().get(node).is_some_and(|it| it.process.abilities().supports_ranges);
+    if !is_gone && (!needs.range || takes_ranges) {
         return Ok(*node);
     }
     let successor = Placer::new(&candidates).place_in_group(&mut Group::new(), Some(node.id), needs);

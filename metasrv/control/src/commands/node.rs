@@ -83,7 +83,7 @@ impl Command for AnnounceRestartRequest {
             let until_ms = change_origin.wall_ms.saturating_add(self.for_ms);
             (event::restart_announced(&node, duration, &self.reason), until_ms)
         };
-        let process = cx.leader.nodes().get(&node).and_then(|entry| entry.holder.current());
+        let process = cx.leader.nodes().get(&node).and_then(|entry| entry.process.current());
         let announced = (node, process.map_or(0, |process| process.epoch));
         match cx.settings.announce_restart(cx.leader.writer().keys(), announced, duration, change_origin) {
             None => answer(reply, Ok(AnnounceRestartResponse { until_ms })),
@@ -91,8 +91,8 @@ impl Command for AnnounceRestartRequest {
                 let report = ReportTarget::History(event);
                 let commit = settings::commit(Arc::clone(&cx.leader), change, report);
                 commit_and_reply(state, commit, reply, move |state| {
-                    if let Some(mut entry) = state.cx.leader.nodes().get_mut(&node) {
-                        entry.balance_history.restart_announced_until = now + duration;
+                    if let Some(mut entry) = state.cx.leader.nodes().lock(&node) {
+                        entry.announce_restart(now + duration);
                     }
                     AnnounceRestartResponse { until_ms }
                 });
@@ -192,7 +192,7 @@ fn drain_for_shutdown(
 ) -> Result<(), ControlError> {
     let node = known_datanode(cx, request.cluster_id, request.node_id)?;
     let process = cx.leader.nodes().get(&node).and_then(|entry| {
-        let recorded = entry.holder.current().filter(|_| !entry.is_dead());
+        let recorded = entry.process.current().filter(|_| !entry.is_dead());
         recorded.filter(|recorded| recorded.nonce == request.incarnation_nonce)
     });
     if process.is_none() {
@@ -245,8 +245,8 @@ fn check_has_target(cx: &Context, node: NodeKey, now: BootTime) -> Result<(), Co
     let groups: BTreeSet<&str> =
         entry.regions.values().map(|region| region.group().map_or("", |group| &**group)).collect();
     // Assume that the regions are in the datanode's own storage.
-    let needs = |group| Needs::new(&entry.storage, group, false, &[]);
-    let suitable = suitable(&candidates, Some(node.id), &entry.storage);
+    let needs = |group| Needs::new(entry.storage.id(), group, false, &[]);
+    let suitable = suitable(&candidates, Some(node.id), entry.storage.id());
     let takes = |candidate: &Candidate| {
         groups.iter().any(|group| candidate.exclusion_for(Some(node.id), suitable, needs(group)).is_none())
     };

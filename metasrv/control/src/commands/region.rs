@@ -47,10 +47,7 @@ impl Command for RetryRegionsRequest {
     fn run(self, state: &mut ControlState, reply: Reply<RetryRegionsResponse>, _: BootTime) {
         let leader = &state.cx.leader;
         let find = |id: &u64| {
-            let (node, _) = leader
-                .nodes()
-                .route_of(RegionId(*id))
-                .ok_or_else(|| ControlError::NotFound(leader.nodes().region_not_found(RegionId(*id))))?;
+            let (node, _) = leader.nodes().require_route(RegionId(*id))?;
             Ok((node, RegionId(*id)))
         };
         let mut regions: Vec<_> = match self.region_ids.iter().map(find).collect() {

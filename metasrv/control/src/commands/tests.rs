@@ -23,6 +23,8 @@ use metasrv_base::peer::PeerConnector;
 use metasrv_core::id::{Fence, Incarnation, NodeId, NodeKey, RegionId};
 use metasrv_core::lease::LeadershipLease;
 use metasrv_core::time::{BootTime, Clock};
+use metasrv_leader::testing::{candidate, new_regions, win};
+use metasrv_leader::{Abilities, LockedNode};
 use metasrv_proto::admin::set_failover_request::Order;
 use metasrv_proto::admin::{
     AnnounceRestartRequest, CandidateRecord, CordonNodeRequest, DecommissionNodeRequest, DrainNodeRequest,
@@ -130,26 +132,15 @@ async fn win_election(
     pushers: &Arc<Pushers>,
     clock: &Arc<dyn Clock>,
 ) -> PreparedTerm {
-    let key = keys().embedded_fence();
-    let delete = Txn { compares: vec![], changes: vec![Change::Delete { key: key.clone() }] };
-    store.commit(delete).await.unwrap();
-    let record = CandidateRecord {
-        name: "one".to_owned(),
-        election_ttl_ms: 5_000,
-        region_lease_ms: 5_000,
-        ..CandidateRecord::default()
-    };
-    let create_revision = store.put(key.clone(), encode(&record)).await;
     let candidate = Candidate {
         clock: clock.clone(),
         mailbox: Arc::new(HeartbeatMailbox::new(pushers.clone())),
         peers: PeerConnector::new(Dialer::over(Arc::new(SilentNetwork))),
-        ..Candidate::fresh(record, seen, keys())
+        store: seen,
+        ..candidate(store)
     };
     MAILBOX.set(Some(Arc::clone(&candidate.mailbox)));
-    let lease = Arc::new(LeadershipLease::new(BootTime::MAX, Duration::from_secs(5)));
-    let prepared = take_over(candidate, Fence { key, create_revision }, lease, None).await;
-    prepared.unwrap_or_else(|error| panic!("{error}"))
+    win(store, candidate).await.unwrap()
 }
 
 impl World {
@@ -201,13 +192,11 @@ impl World {
     async fn send_heartbeats(&self, ids: impl IntoIterator<Item = u64>) {
         for id in ids {
             let (leader, timeout) = (&self.leader, Duration::from_secs(1));
-            let handshake = Handshake {
-                storage: self.storages.get(&id).copied().unwrap_or_default(),
-                fences: self.storages.get(&id).is_some_and(|storage| !storage.is_empty()),
-                instance: self.instances.get(&id).copied().unwrap_or_default(),
-                supports_ranges: true,
-                ..Default::default()
-            };
+            let [storage, instance] =
+                [&self.storages, &self.instances].map(|it| it.get(&id).copied().unwrap_or_default());
+            let abilities =
+                Abilities { fences: !storage.is_empty(), supports_ranges: true, ..Default::default() };
+            let handshake = Handshake { storage, instance, abilities, ..Default::default() };
             let (process, addr) = (self.process(id), format!("h:{id}"));
             let identity = leader.registrar().identify(&node(id), process, &addr, handshake, timeout).await;
             // A restarted process waits for its predecessor, and a possible storage copy waits for the
@@ -224,6 +213,10 @@ impl World {
             tokio::time::sleep(Duration::from_millis(500)).await;
             self.send_heartbeats(ids.clone()).await;
         }
+    }
+
+    fn lock(&self, id: u64) -> LockedNode<'_> {
+        self.leader.nodes().lock(&node(id)).unwrap()
     }
 
     /// Returns the current process of a datanode.
@@ -292,19 +285,6 @@ impl World {
 
     async fn event_kinds(&self) -> Vec<String> {
         self.history().await.into_iter().map(|event| event.kind).collect()
-    }
-}
-
-fn new_regions(count: usize) -> NewRegions<'static> {
-    NewRegions {
-        cluster: metasrv_core::id::ClusterId(0),
-        on: None,
-        count,
-        group: "",
-        reason: "a test",
-        ranges: &[],
-        zones: &[],
-        followers: 0,
     }
 }
 

@@ -3,20 +3,21 @@
 pub mod claims;
 pub mod followers;
 pub mod impairment;
+pub mod pools;
 pub mod settings;
 pub mod storage_calls;
 pub mod take_overs;
 pub mod tasks;
 pub mod view;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_base::peer::PeerConnector;
-use metasrv_core::failover_brake::{BrakeDecision, FailoverBrake, FleetHealth, Limits};
+use metasrv_core::failover_brake::{BrakeDecision, FailoverBrake, Limits};
 use metasrv_core::id::{ClusterId, NodeKey, RegionId};
-use metasrv_core::pool::{Pool, PoolKey};
+use metasrv_core::pool::PoolKey;
 use metasrv_core::procedure::Kind;
 use metasrv_core::sharding::SplitKeyResult;
 use metasrv_core::time::BootTime;
@@ -26,6 +27,7 @@ use followers::FollowerWork;
 use impairment::Impairment;
 use metasrv_leader::mailbox::HeartbeatMailbox;
 use metasrv_leader::{BalanceTiming, Leader};
+use pools::Pools;
 use settings::{BalanceMode, OperatorSettings};
 use take_overs::TakeOvers;
 
@@ -51,21 +53,8 @@ pub struct Context {
     pub settings: OperatorSettings,
     /// The operator's pause or override, and the hold after a stall. These apply to all pools.
     pub brake: FailoverBrake,
-    /// The pools that have a silent or doubted member, or whose brake is engaged.
-    pub pools: BTreeMap<PoolKey, Pool>,
+    pub pools: Pools,
     pub claims: Claims,
-    /// Datanodes that have regions and are lost, or whose recorded process has ended.
-    pub lost_nodes: BTreeSet<NodeKey>,
-    /// Lost datanodes that have regions and no proven exit, grouped by pool.
-    pub silent_by_pool: BTreeMap<PoolKey, BTreeSet<NodeKey>>,
-    /// Lost datanodes whose regions no other datanode can take.
-    pub stranded_nodes: BTreeSet<NodeKey>,
-    /// Exited or lost datanodes that have an automatic id and no regions.
-    pub gone_for_good: Vec<NodeKey>,
-    /// Datanodes that are not suspect yet, but whose stream has ended or whose heartbeat is overdue.
-    pub doubted_nodes: BTreeSet<NodeKey>,
-    /// The number of live datanodes, which stands for the counts of a pool without silent members.
-    pub node_counts: FleetHealth,
     pub take_overs: TakeOvers,
     /// Replies to queries for split keys that the schedulers have not received yet.
     pub split_hints: Vec<SplitHint>,
@@ -102,13 +91,7 @@ impl Context {
             settings: OperatorSettings::default(),
             brake: FailoverBrake::new(Limits::default()),
             claims: Claims::default(),
-            lost_nodes: BTreeSet::new(),
-            stranded_nodes: BTreeSet::new(),
-            gone_for_good: Vec::new(),
-            doubted_nodes: BTreeSet::new(),
-            pools: BTreeMap::new(),
-            silent_by_pool: BTreeMap::new(),
-            node_counts: FleetHealth::default(),
+            pools: Pools::default(),
             take_overs: TakeOvers::default(),
             split_hints: Vec::new(),
             migration_durations: RecentDurations::default(),
@@ -140,12 +123,6 @@ impl Context {
         Some(self.leader.nodes().get(node)?.pool(node))
     }
 
-    /// Returns the pool with the most silent members among the wanted ones. Pools whose brake is engaged come first.
-    pub fn worst_pool(&self, is_wanted: impl Fn(&PoolKey) -> bool) -> Option<&PoolKey> {
-        let ranked = self.pools.iter().map(|(key, pool)| ((pool.is_engaged(), pool.counts().silent), key));
-        ranked.filter(|(rank, key)| *rank > (false, 0) && is_wanted(key)).max().map(|(_, key)| key)
-    }
-
     /// Returns whether more failovers may start in a pool, and how many. With `None`, only what applies to all pools
     /// counts.
     pub fn brake_decision(&self, pool: Option<&PoolKey>, now: BootTime) -> BrakeDecision {
@@ -172,9 +149,14 @@ impl Context {
         !matches!(self.brake_decision(pool, now), BrakeDecision::Proceed { .. })
     }
 
+    /// Returns the pools in trouble for which that holds.
+    pub fn braked_pools(&self, now: BootTime) -> impl Iterator<Item = &PoolKey> {
+        self.pools.brakes().map(|(pool, _)| pool).filter(move |pool| self.is_braked(Some(pool), now))
+    }
+
     fn decide_with(&self, common: &FailoverBrake, pool: Option<&PoolKey>, now: BootTime) -> BrakeDecision {
         let in_flight = self.claims.count(Kind::Failover);
-        match pool.and_then(|pool| self.pools.get(pool)) {
+        match pool.and_then(|pool| self.pools.brake(pool)) {
             Some(pool) => pool.decide(common, in_flight, now),
             None => common.verdict(in_flight, now),
         }

@@ -45,7 +45,7 @@ pub async fn call(
 ) -> Result<Vec<RegionOutcome>, String> {
     let instruction = Instruction { term: leader.leadership().term().0, action, ..Instruction::default() };
     let message = mailbox.new_message(node, subject, Payload::Instruction(instruction));
-    let header = wire::response_header(node, leader.leadership().term(), leader.leadership().installation());
+    let header = leader.leadership().header(node);
     let is_alive = || {
         let nodes = leader.nodes();
         mailbox.pushers().is_connected(node)
@@ -105,7 +105,7 @@ pub async fn catalog(
     mailbox: &HeartbeatMailbox,
     node: &NodeKey,
 ) -> Result<Vec<String>, String> {
-    if !leader.nodes().get(node).is_some_and(|entry| entry.storage_info.has_catalog) {
+    if !leader.nodes().get(node).is_some_and(|entry| entry.storage.info().has_catalog) {
         return Ok(Vec::new());
     }
     use_catalog(leader, mailbox, node, Vec::new(), LIST_TIMEOUT).await

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use metasrv_core::failover::{AssignedRegion, Tenure, Unserved};
-use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId, Role};
+use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId};
 use metasrv_core::placement::{Candidate, Group, Needs, SchedulingState};
 use metasrv_core::pool::PoolKey;
 use metasrv_core::procedure::Kind as ProcedureKind;
@@ -62,8 +62,8 @@ impl RegionSnapshot {
             range: region.range().is_some(),
             zones: leader.keyspaces().zones_of(region),
             last_grant: last_grant(node, id),
-            stopped: node.given_up(id),
-            unserved: node.unserved_reason(id),
+            stopped: node.regions.given_up(id),
+            unserved: node.regions.unserved_reason(id),
         }
     }
 
@@ -146,9 +146,7 @@ pub fn count_groups(
 /// Returns the datanode and epoch of a region. Fails if the region does not exist, or a procedure or failover
 /// has claimed it.
 pub fn unclaimed_route(cx: &Context, region: RegionId) -> Result<(NodeKey, Epoch), ControlError> {
-    let Some(route) = cx.leader.nodes().route_of(region) else {
-        return Err(ControlError::NotFound(cx.leader.nodes().region_not_found(region)));
-    };
+    let route = cx.leader.nodes().require_route(region)?;
     busy_reason(cx, region).map_or(Ok(route), |why| Err(ControlError::Refused(why)))
 }
 
@@ -191,7 +189,7 @@ pub fn is_drained_by_operator(cx: &Context, node: &NodeKey) -> bool {
 
 /// Returns [`scheduling`] for every datanode.
 pub fn scheduling_of_all(cx: &Context, now: BootTime) -> BTreeMap<NodeKey, NodeScheduling> {
-    let datanodes = cx.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode);
+    let datanodes = cx.leader.nodes().datanodes();
     datanodes.map(|entry| (*entry.key(), scheduling(cx, entry.key(), now))).collect()
 }
 
@@ -204,13 +202,12 @@ pub fn common_pause(cx: &Context, now: BootTime) -> Option<SchedulingPause> {
 /// Returns the pools of a cluster whose own brake or failovers pause the schedulers.
 pub fn paused_pools(cx: &Context, cluster: ClusterId, now: BootTime) -> BTreeMap<PoolKey, SchedulingPause> {
     // Regions without a target may wait forever, and must not stop the scheduling of the others.
-    let lost = cx.lost_nodes.difference(&cx.stranded_nodes).copied().filter(|node| node.cluster == cluster);
+    let lost = cx.pools.failing_over().filter(|pool| pool.cluster() == cluster).cloned();
     let failovers =
         cx.claims.transfers(cluster).filter(|it| cx.claims.has(ProcedureKind::Failover, it.region));
-    let busy = lost.chain(failovers.map(|it| NodeKey::datanode(cluster, it.to)));
-    let mut paused: BTreeMap<_, _> =
-        busy.filter_map(|node| Some((cx.pool_of(&node)?, SchedulingPause::Failover))).collect();
-    let braked = cx.pools.keys().filter(|pool| pool.cluster() == cluster && cx.is_braked(Some(pool), now));
+    let busy = lost.chain(failovers.filter_map(|it| cx.pool_of(&NodeKey::datanode(cluster, it.to))));
+    let mut paused: BTreeMap<_, _> = busy.map(|pool| (pool, SchedulingPause::Failover)).collect();
+    let braked = cx.braked_pools(now).filter(|pool| pool.cluster() == cluster);
     paused.extend(braked.map(|pool| (pool.clone(), SchedulingPause::Brake)));
     paused
 }

@@ -8,7 +8,7 @@ mod history;
 use std::sync::Arc;
 
 use metasrv_core::grant::Reported;
-use metasrv_core::id::{ClusterId, NodeKey, RegionId};
+use metasrv_core::id::{NodeKey, RegionId};
 use metasrv_leader::testing::*;
 use metasrv_leader::*;
 use metasrv_store::schema::record::{decode, encode};
@@ -32,16 +32,7 @@ async fn an_id_is_given_once_also_where_the_counter_was_meddled_with() {
     assert_eq!(identify(&leader, 1, 7).await, ProcessStatus::Current);
     let (sender, _responses) = flume::bounded(1);
     let _registered = pushers.register(node(1), process(7), sender);
-    let wanted = NewRegions {
-        cluster: ClusterId(0),
-        on: None,
-        count: 3,
-        group: "",
-        reason: "for a test",
-        ranges: &[],
-        zones: &[],
-        followers: 0,
-    };
+    let wanted = new_regions(3);
     let create = async || leader.routes().create_regions(&pushers, &wanted).await;
     let ids = |created: std::collections::BTreeMap<NodeKey, Vec<Reported>>| {
         created.into_values().flatten().map(|region| region.region.0).collect::<Vec<_>>()

@@ -5,9 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use metasrv_core::failover::{
-    AssignedRegion, EvacuationPlan, LostNode, Situation, Unserved, plan_evacuation,
-};
+use metasrv_core::failover::{AssignedRegion, EvacuationPlan, Situation, Unserved, plan_evacuation};
 use metasrv_core::id::{NodeKey, RegionId};
 use metasrv_core::impairment::Decision;
 use metasrv_core::time::BootTime;
@@ -38,7 +36,7 @@ impl Failover {
             let epoch =
                 cx.leader.nodes().get(&lease.node).and_then(|node| Some(node.regions.get(&region)?.epoch));
             if !is_needed && epoch == Some(lease.epoch) {
-                cx.leader.nodes().withhold(&lease.node, region, false);
+                cx.leader.leases().resume(&lease.node, region);
             }
         }
     }
@@ -70,7 +68,7 @@ impl Failover {
         self.groups.extend(counted.map(|counted| (node.cluster, counted)));
         for region in plan.withheld {
             let Some((_, snapshot)) = find_snapshot(sources, node.id, region) else { continue };
-            cx.leader.nodes().withhold(node, region, true);
+            cx.leader.leases().withhold(node, region);
             let lease = WithheldLease { node: *node, epoch: snapshot.epoch, since: cx.leader.clock().now() };
             let earlier = previous.get(&region).filter(|it| (it.node, it.epoch) == (lease.node, lease.epoch));
             cx.impairment.withheld.insert(region, earlier.copied().unwrap_or(lease));
@@ -88,25 +86,17 @@ impl Failover {
         now: BootTime,
     ) -> Option<LostNodeSnapshot> {
         let guards = cx.impairment.guards.get(&key.cluster)?;
-        let listening = cx.leader.nodes().silence_clock();
         let entry = cx.leader.nodes().get(key)?;
         let may_leave = |region: RegionId| {
             (decision.hold.is_none() || guards.way_back(region, key.id, now).is_some())
                 && cx.claims.admits_failover(key.cluster, region)
                 && self.is_due(region, now)
-                && entry.unserved_reason(region).is_none()
+                && entry.regions.unserved_reason(region).is_none()
         };
         let leaving = entry.regions.iter().filter(|(id, _)| may_leave(**id)).take(REGIONS_PER_LOCK);
         let regions: Vec<RegionSnapshot> =
             leaving.map(|(id, region)| RegionSnapshot::from_route(&cx.leader, &entry, *id, region)).collect();
-        (!regions.is_empty()).then(|| LostNodeSnapshot {
-            key: *key,
-            health: cx.leader.nodes().health(&entry, &listening, now),
-            holder: entry.holder.current(),
-            exit_proof: entry.exit_proof.as_deref().copied(),
-            is_fenced: cx.leader.fencing().is_relied_on_for(&entry.storage),
-            regions,
-        })
+        (!regions.is_empty()).then(|| LostNodeSnapshot::new(&cx.leader, key, &entry, regions, now))
     }
 }
 
@@ -139,20 +129,12 @@ fn plan(
         grant_wait: cx.leader.leadership().lease_lengths().grant_wait(),
         old_leases_expired_at: cx.leader.leadership().old_leases_expired_at(),
         storages_refuse: source.is_fenced,
-        verdict: &cx.brake_decision(cx.pool_of(&node).as_ref(), now),
+        verdict: &cx.brake_decision(Some(&source.pool), now),
         restarting: &cx.settings.restarting_nodes(cluster, now),
         candidates: &view::candidates(cx, cluster, now),
         groups: counted.map_or(&no_groups, |counted| &counted.groups),
     };
-    let LostNodeSnapshot { health, holder, exit_proof: certificate, .. } = *source;
-    let source = LostNode { node: node.id, health, holder, certificate, regions: &regions };
+    let (source, guards) = (source.as_plan_input(&regions), cx.impairment.guards.get(&cluster)?);
     let successors = cx.leader.followers().successors(cluster, regions.iter().map(|held| held.region));
-    Some(plan_evacuation(
-        &situation,
-        &source,
-        &successors,
-        cx.impairment.guards.get(&cluster)?,
-        decision,
-        now,
-    ))
+    Some(plan_evacuation(&situation, &source, &successors, guards, decision, now))
 }

@@ -34,11 +34,7 @@ impl ReopenTracker {
     pub fn track(&mut self, leader: &Leader, changes: &[RouteChange]) {
         for change in changes {
             let opening = self.0.entry(change.from).or_insert_with(|| OpeningRegions {
-                cause_id: leader
-                    .nodes()
-                    .get(&change.from)
-                    .and_then(|node| node.lost_event)
-                    .unwrap_or_default(),
+                cause_id: leader.nodes().lost_event(&change.from),
                 since: leader.clock().now(),
                 pending: BTreeMap::new(),
                 writable: 0,

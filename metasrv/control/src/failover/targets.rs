@@ -9,6 +9,7 @@ use metasrv_core::id::{ClusterId, NodeKey, RegionId};
 use metasrv_core::placement::{Candidate, Reach, admit_failing_openers, admit_last_resorts};
 use metasrv_core::quarantine::FailureRecord;
 use metasrv_core::time::BootTime;
+use metasrv_leader::Leader;
 
 use super::{LostNodeSnapshot, MAX_WAITING_REGIONS};
 use crate::context::{Context, view};
@@ -22,13 +23,12 @@ pub fn remove_held(cx: &Context, sources: &mut BTreeSet<NodeKey>, now: BootTime)
         return std::mem::take(sources).into_iter().take(MAX_WAITING_REGIONS).collect();
     }
     let mut held = Vec::new();
-    for (pool, silent) in &cx.silent_by_pool {
-        if cx.is_braked(Some(pool), now) {
-            held.extend(silent.iter().take(MAX_WAITING_REGIONS - held.len()));
-        } else if !cx.pools.get(pool).is_some_and(|pool| pool.is_undecided(now)) {
-            continue;
+    for (pool, node) in cx.pools.silent() {
+        let is_braked = cx.is_braked(Some(pool), now);
+        held.extend((is_braked && held.len() < MAX_WAITING_REGIONS).then_some(node));
+        if is_braked || cx.pools.brake(pool).is_some_and(|brake| brake.is_undecided(now)) {
+            sources.remove(&node);
         }
-        silent.iter().for_each(|node| _ = sources.remove(node));
     }
     held
 }
@@ -43,8 +43,9 @@ pub fn candidates(cx: &Context, cluster: ClusterId, has_lost_node: bool, now: Bo
         // try a second datanode, which shows whose fault that is.
         admit_failing_openers(&mut candidates);
     }
+    let doubted: BTreeSet<NodeKey> = cx.pools.doubted().collect();
     for candidate in candidates.iter_mut().filter(|it| it.reach == Reach::Heard) {
-        if cx.doubted_nodes.contains(&NodeKey::datanode(cluster, candidate.node)) {
+        if doubted.contains(&NodeKey::datanode(cluster, candidate.node)) {
             candidate.reach = Reach::Suspect;
         }
     }
@@ -61,7 +62,7 @@ pub fn prefer_untried(
 ) -> BTreeMap<RegionId, FailureRecord> {
     let mut retried = BTreeMap::new();
     for source in
-        sources.iter().filter(|it| !cx.lost_nodes.contains(&it.key) && !cx.claims.is_draining(&it.key))
+        sources.iter().filter(|it| !cx.pools.is_lost(&it.pool, it.key.id) && !cx.claims.is_draining(&it.key))
     {
         for snapshot in source.regions.iter().filter(|it| it.unserved == Some(Unserved::NotOpened)) {
             let Some(failures) = cx.leader.quarantine().quarantined_failures(snapshot.region) else {
@@ -82,15 +83,15 @@ pub fn prefer_untried(
 /// Makes the plan send a region that may have crashed an application to a sidecar whose calls succeed. A crash on any
 /// other sidecar would not tell the region from a bad release.
 pub fn prefer_proven(
-    cx: &Context,
+    leader: &Leader,
     sources: &[LostNodeSnapshot],
     candidates: &[Candidate],
     successors: &mut Successors,
 ) {
-    let calls_of = |node: &NodeKey| cx.leader.nodes().get(node)?.write_health.vitals.calls();
+    let calls_of = |node: &NodeKey| leader.nodes().get(node)?.health.vitals().calls();
     for source in sources.iter().filter(|it| calls_of(&it.key).is_some()) {
         let suspects: Vec<_> =
-            source.regions.iter().filter(|it| cx.leader.quarantine().strikes(it.region).0 > 0).collect();
+            source.regions.iter().filter(|it| leader.quarantine().strikes(it.region).0 > 0).collect();
         let Some(storage) = suspects.first().map(|it| it.needs().storage) else { continue };
         let peers = candidates
             .iter()

@@ -63,7 +63,7 @@ impl ApplicationMonitor {
         let applications = find_applications(cx, now);
         let names = applications.keys().map(|(name, _)| name.as_str()).collect();
         let problems = self.keyspaces.check(&cx.leader, &self.known, names, now);
-        self.trials.forget_departed(cx);
+        self.trials.forget_departed(&cx.leader);
         for ((name, _), application) in &applications {
             let standings = match problems.get(name) {
                 Some(why) => {
@@ -80,9 +80,9 @@ impl ApplicationMonitor {
                     application.live.get(&key).is_some_and(|it| it.is_some() == calls.is_some())
                 };
                 if let Some(mut node) =
-                    cx.leader.nodes().get_mut(&key).filter(|it| is_judged(it.write_health.vitals.calls()))
+                    cx.leader.nodes().lock(&key).filter(|it| is_judged(it.health.vitals().calls()))
                 {
-                    node.write_health.standing = Some(standing);
+                    node.judge(standing);
                 }
             }
         }
@@ -92,16 +92,14 @@ impl ApplicationMonitor {
 /// Returns the applications that have a live process, by keyspace and pool.
 fn find_applications(cx: &Context, now: BootTime) -> BTreeMap<(String, PoolKey), Application> {
     let mut applications: BTreeMap<_, Application> = BTreeMap::new();
-    for node in cx
-        .leader
-        .nodes()
-        .iter()
-        .filter(|node| node.write_health.needs_keyspace || node.is_sidecar(node.key()))
+    for node in
+        cx.leader.nodes().iter().filter(|node| node.health.needs_keyspace() || node.is_sidecar(node.key()))
     {
-        let Some(name) = node.keyspaces.first().filter(|_| !node.is_leaving) else { continue };
+        let name = node.labels.keyspaces().first().filter(|_| !node.process.is_leaving());
+        let Some(name) = name else { continue };
         let application = applications.entry((name.clone(), node.pool(node.key()))).or_default();
         match cx.leader.nodes().contact(&node, now) {
-            Contact::Heard => _ = application.live.insert(*node.key(), node.write_health.vitals.calls()),
+            Contact::Heard => _ = application.live.insert(*node.key(), node.health.vitals().calls()),
             Contact::Awaited => application.is_incomplete = true,
             Contact::Silent | Contact::Ended => {}
         }

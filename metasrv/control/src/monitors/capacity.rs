@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use metasrv_core::balance::spare_nodes;
 use metasrv_core::health_verdict::Contact;
-use metasrv_core::id::{ClusterId, Role};
+use metasrv_core::id::ClusterId;
 use metasrv_core::impairment::Fitness;
 use metasrv_core::placement::SchedulingState;
 use metasrv_core::time::BootTime;
@@ -42,21 +42,21 @@ impl CapacityMonitor {
         }
         self.next_update = now + UPDATE_INTERVAL;
         let mut pools: BTreeMap<(ClusterId, Arc<str>), Pool> = BTreeMap::new();
-        for entry in cx.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode) {
-            let pool = pools.entry((entry.key().cluster, Arc::clone(&entry.storage))).or_default();
+        for entry in cx.leader.nodes().datanodes() {
+            let pool = pools.entry((entry.key().cluster, Arc::clone(entry.storage.id()))).or_default();
             pool.regions += entry.regions.len();
             if !matches!(cx.leader.nodes().contact(&entry, now), Contact::Heard | Contact::Awaited) {
                 continue;
             }
             let is_open = view::scheduling(cx, entry.key(), now).state == SchedulingState::Schedulable;
-            if is_open && entry.write_health.vitals.fitness() <= Fitness::Probation {
-                pool.limits.push(entry.region_limit());
+            if is_open && entry.health.vitals().fitness() <= Fitness::Probation {
+                pool.limits.push(entry.labels.region_limit());
             }
-            let [reads, writes, _] = entry.throughput.rates_and_size();
+            let [reads, writes, _] = entry.load.throughput().rates_and_size();
             let load = reads.unwrap_or(0).saturating_add(writes.unwrap_or(0));
             pool.load = pool.load.saturating_add(load);
-            pool.weight += u64::from(entry.capacity());
-            pool.highest = pool.highest.max(load as f64 / f64::from(entry.capacity()));
+            pool.weight += u64::from(entry.labels.capacity());
+            pool.highest = pool.highest.max(load as f64 / f64::from(entry.labels.capacity()));
         }
         let load = pools.values().fold(0_u64, |sum, pool| sum.saturating_add(pool.load));
         let levels = pools.values().filter(|pool| pool.load > 0);

@@ -77,9 +77,9 @@ async fn record_drop(leader: &Leader, mailbox: &HeartbeatMailbox, storage: &str,
     let mut found = Vec::new();
     while found.is_empty() {
         let (now, mut is_awaited) = (leader.clock().now(), false);
-        for entry in nodes.iter().filter(|entry| *entry.storage == *storage) {
+        for entry in nodes.iter().filter(|entry| **entry.storage.id() == *storage) {
             is_awaited |= leader.nodes().contact(&entry, now) == Contact::Awaited;
-            let is_able = entry.storage_info.has_catalog && nodes.is_alive(&entry, now);
+            let is_able = entry.storage.info().has_catalog && nodes.is_alive(&entry, now);
             found.extend(is_able.then_some(*entry.key()));
         }
         if found.is_empty() && (!is_awaited || now >= deadline) {
@@ -126,9 +126,10 @@ async fn raise_epochs(
 /// has the regions open.
 fn nodes_sharing_storage(leader: &Leader, mailbox: &HeartbeatMailbox, writer: NodeKey) -> Vec<NodeKey> {
     let (nodes, now) = (leader.nodes(), leader.clock().now());
-    let storage = nodes.get(&writer).map(|entry| Arc::clone(&entry.storage));
-    let same =
-        nodes.iter().filter(|entry| Some(&entry.storage) == storage.as_ref() && nodes.is_alive(entry, now));
+    let storage = nodes.get(&writer).map(|entry| Arc::clone(entry.storage.id()));
+    let same = nodes
+        .iter()
+        .filter(|entry| Some(entry.storage.id()) == storage.as_ref() && nodes.is_alive(entry, now));
     let mut found: Vec<NodeKey> = same.map(|entry| *entry.key()).collect();
     found.retain(|node| mailbox.pushers().is_connected(node));
     found.sort_unstable_by_key(|node| (*node != writer, *node));

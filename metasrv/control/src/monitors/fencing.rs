@@ -8,8 +8,7 @@ use std::time::Duration;
 use metasrv_base::clock::wall_clock_ms;
 use metasrv_base::conditions::Kind;
 use metasrv_base::format::format_list;
-use metasrv_base::wire;
-use metasrv_core::id::{Incarnation, NodeKey, Role};
+use metasrv_core::id::{Incarnation, NodeKey};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::instruction::Action;
 use metasrv_proto::admin::{CloseRegions, FencingRecord, FencingRequest, FencingResponse, Instruction};
@@ -161,27 +160,23 @@ impl FencingSwitch {
     fn send_barriers(&mut self, cx: &Context) {
         let (mut in_flight, mut due) = (0_usize, Vec::new());
         for entry in cx.leader.nodes().iter() {
-            in_flight = in_flight.saturating_add(usize::from(entry.past_lease.has_barrier_in_flight()));
-            let process = entry.holder.current().filter(|_| entry.past_lease.needs_barrier());
+            in_flight =
+                in_flight.saturating_add(usize::from(entry.process.past_lease().has_barrier_in_flight()));
+            let process = entry.process.current().filter(|_| entry.process.past_lease().needs_barrier());
             let connected =
                 process.filter(|process| cx.mailbox.pushers().stream_id(entry.key(), *process).is_some());
             due.extend(connected.map(|process| (*entry.key(), process)));
         }
         for (node, process) in due.into_iter().take(MAX_BARRIERS.saturating_sub(in_flight)) {
-            let entry = cx.leader.nodes().get_mut(&node);
-            if !entry.is_some_and(|mut entry| {
-                entry.holder.current() == Some(process) && entry.past_lease.begin_barrier()
-            }) {
+            if !cx.leader.nodes().lock(&node).is_some_and(|mut entry| entry.begin_barrier(process)) {
                 continue;
             }
             let (leader, mailbox) = (Arc::clone(&cx.leader), Arc::clone(&cx.mailbox));
             self.tasks.spawn(&cx.leader, async move {
                 // A datanode without a nonce supports neither instructions nor writes past a lease.
                 let replied = process.nonce == 0 || send_barrier(&leader, &mailbox, &node, process).await;
-                if let Some(mut entry) =
-                    leader.nodes().get_mut(&node).filter(|it| it.holder.current() == Some(process))
-                {
-                    entry.past_lease.end_barrier(replied);
+                if let Some(mut entry) = leader.nodes().lock(&node) {
+                    entry.end_barrier(process, replied);
                 }
             });
         }
@@ -199,7 +194,7 @@ async fn send_barrier(
     let instruction =
         Instruction { term: leader.leadership().term().0, incarnation_nonce: process.nonce, action };
     let message = mailbox.new_message(node, "barrier", Payload::Instruction(instruction));
-    let header = wire::response_header(node, leader.leadership().term(), leader.leadership().installation());
+    let header = leader.leadership().header(node);
     let deadline = tokio::time::Instant::now() + BARRIER_TIMEOUT;
     let replied = mailbox.send(node, header, message, BARRIER_TIMEOUT).await.is_ok();
     if !replied {
@@ -246,18 +241,19 @@ fn describe(leader: &Leader, connected: &Pushers) -> FencingResponse {
 
 /// Selects a datanode that stops writing when its leases expire, even while fencing mode applies to its storage.
 fn lease_bound(leader: &Leader, node: &Node) -> Option<&'static str> {
-    (node.past_lease.is_lease_bound() && !node.is_dead() && !is_exempt(leader, node)).then_some("")
+    (node.process.past_lease().is_lease_bound() && !node.is_dead() && !is_exempt(leader, node)).then_some("")
 }
 
 fn is_exempt(leader: &Leader, node: &Node) -> bool {
-    leader.fencing().is_exempt(&node.storage)
+    leader.fencing().is_exempt(node.storage.id())
 }
 
 /// Lists the datanodes that have not yet reported that they write past their leases.
 fn unconfirmed_nodes(leader: &Leader, connected: &Pushers) -> Vec<String> {
     list_nodes(leader, |key, node| {
         let matters = !node.is_dead() && (connected.is_connected(key) || !node.regions.is_empty());
-        let is_known = node.writes_past_lease || node.past_lease.is_lease_bound() || is_exempt(leader, node);
+        let has_confirmed = node.process.writes_past_lease() || node.process.past_lease().is_lease_bound();
+        let is_known = has_confirmed || is_exempt(leader, node);
         (matters && !is_known).then_some("has not confirmed that it writes past its leases")
     })
 }
@@ -266,10 +262,10 @@ fn unconfirmed_nodes(leader: &Leader, connected: &Pushers) -> Vec<String> {
 /// have regions and are disconnected. A disconnected datanode without regions is checked when it connects.
 fn unfenced_nodes(leader: &Leader, connected: &Pushers, plan: &FencingPlan) -> Vec<String> {
     list_nodes(leader, |key, node| match connected.is_connected(key) {
-        _ if plan.exempts(&node.storage) => None,
+        _ if plan.exempts(node.storage.id()) => None,
         false if node.regions.is_empty() => None,
         false => Some("has regions but is not connected"),
-        true if node.fences => None,
+        true if node.process.abilities().fences => None,
         true => Some("does not report a storage that fences (RegionServer::storage)"),
     })
 }
@@ -281,16 +277,16 @@ fn nodes_writing_past_lease(leader: &Leader, connected: &Pushers) -> Vec<String>
     let is_opening = |node: &Node| {
         leader.nodes().regions_outside_bulk_renewal(node, now).into_iter().any(|region| {
             node.regions.granted_at(&region).is_none()
-                && !node.is_unwritten(region)
+                && !node.regions.is_unwritten(region)
                 && !node.regions.is_withheld(&region)
-                && node.failure(region).is_none()
+                && node.regions.failure(region).is_none()
         })
     };
     list_nodes(leader, |key, node| match connected.is_connected(key) {
         _ if node.regions.is_empty() || node.is_dead() || is_exempt(leader, node) => None,
         false => Some("is not connected, and may still write past its leases"),
-        true if node.writes_past_lease => Some("still writes past its leases"),
-        true if !node.past_lease.is_settled() => Some("has not confirmed that it obeys its leases"),
+        true if node.process.writes_past_lease() => Some("still writes past its leases"),
+        true if !node.process.past_lease().is_settled() => Some("has not confirmed that it obeys its leases"),
         true => {
             is_opening(node).then_some("is opening regions whose previous writer may write past its leases")
         }
@@ -302,7 +298,7 @@ fn find_nodes(
     leader: &Leader,
     reason_for: impl Fn(&NodeKey, &Node) -> Option<&'static str>,
 ) -> Vec<(NodeKey, &'static str)> {
-    let datanodes = leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode);
+    let datanodes = leader.nodes().datanodes();
     let mut found: Vec<(NodeKey, &str)> =
         datanodes.filter_map(|entry| Some((*entry.key(), reason_for(entry.key(), &entry)?))).collect();
     found.sort_unstable();

@@ -12,15 +12,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use metasrv_core::detector::{Health, SilenceClock};
-use metasrv_core::failover_brake::{BrakeDecision, FleetHealth, PauseReason};
+use metasrv_core::failover_brake::{BrakeDecision, PauseReason};
 use metasrv_core::guard::Safeguard;
-use metasrv_core::id::{NodeKey, Role};
+use metasrv_core::id::NodeKey;
 use metasrv_core::pool::{Census, PoolKey};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::StoredEvent;
 use metasrv_store::schema::event;
 
 use super::{fencing, presence};
+use crate::context::pools::Loss;
+use crate::context::settings::OperatorSettings;
 use crate::context::{Context, TICK_INTERVAL};
 use metasrv_base::metrics::NodeGauges;
 use metasrv_leader::Node;
@@ -77,14 +79,11 @@ impl FleetMonitor {
         let listening = cx.leader.nodes().silence_clock();
         let mut troubled = BTreeSet::new();
         let mut measured = NodeGauges::default();
-        let mut gone = BTreeSet::new();
         let (mut not_lost, mut holders, mut absent) = (0_usize, 0_usize, 0_usize);
-        let (mut changed, mut died, mut gone_for_good) = (Vec::new(), Vec::new(), Vec::new());
-        let mut revived = Vec::new();
+        let [mut changed, mut died, mut revived] = [const { Vec::new() }; 3];
+        let mut standings = Vec::new();
         let earlier_losses = std::mem::take(&mut self.recent_losses);
-        cx.silent_by_pool.clear();
-        cx.doubted_nodes.clear();
-        for entry in cx.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode) {
+        for entry in cx.leader.nodes().datanodes() {
             let health = cx.leader.nodes().health(&entry, &listening, now);
             if presence::has_changed(cx, entry.key(), &entry, &health, now) {
                 changed.push(*entry.key());
@@ -92,11 +91,10 @@ impl FleetMonitor {
             let has_regions = !entry.regions.is_empty();
             let is_recent = matches!(health, Health::Lost { .. })
                 && (has_regions || earlier_losses.contains(entry.key()))
-                && presence::silence(cx, &entry, now) < listening.lease()
+                && presence::silence(&cx.leader, &entry, now) < listening.lease()
                 && Safeguard::RecentLossesCount.is_enabled();
             self.recent_losses.extend(is_recent.then_some(*entry.key()));
             let is_doubted = matches!(health, Health::Alive) && is_doubted(&entry, &listening, now);
-            cx.doubted_nodes.extend(is_doubted.then_some(*entry.key()));
             if (is_doubted || !matches!(health, Health::Alive)) && (has_regions || is_recent) {
                 troubled.insert(entry.pool(entry.key()));
             }
@@ -110,88 +108,84 @@ impl FleetMonitor {
                 not_lost += 1;
                 holders += usize::from(has_regions);
             }
-            absent += usize::from(entry.heartbeats.is_some_and(|it| it.is_absent(&listening, now)));
+            absent +=
+                usize::from(entry.liveness.heartbeats().is_some_and(|it| it.is_absent(&listening, now)));
             let is_down = entry.is_dead() || matches!(health, Health::Lost { .. });
             let is_awaited = has_regions || !entry.is_automatic(entry.key());
             measured.missing += usize::from(is_down && is_awaited && !cx.settings.is_cordoned(entry.key()));
-            gone_for_good.extend((is_down && !is_awaited).then_some(*entry.key()));
+            let loss = match (is_down, has_regions) {
+                (true, true) => Some(if entry.is_dead() { Loss::Exited } else { Loss::Silent }),
+                // The brake still counts a recent loss.
+                (true, false) => (!is_awaited && !is_recent).then_some(Loss::Departed),
+                (false, _) => None,
+            };
+            if loss.is_some() || is_doubted {
+                standings.push((entry.pool(entry.key()), entry.key().id, loss, is_doubted));
+            }
             // Silence at an overloaded leader says too little about the process to blame its regions.
             let has_died = is_down && (entry.is_dead() || !cx.leader.pacing().is_shedding());
             died.extend((has_died && entry.has_uncounted_death()).then_some(*entry.key()));
             let was_counted =
-                entry.write_health.counted_death.is_some_and(|it| entry.holder.current() == Some(it));
+                entry.health.counted_death().is_some_and(|it| entry.process.current() == Some(it));
             revived.extend((was_counted && cx.leader.nodes().is_alive(&entry, now)).then_some(*entry.key()));
             if has_regions && is_down {
-                gone.insert(*entry.key());
-                if !entry.is_dead() {
-                    cx.silent_by_pool.entry(entry.pool(entry.key())).or_default().insert(*entry.key());
-                }
                 measured.waiting += entry.regions.len();
-                if entry.writes_past_lease && !entry.is_dead() {
+                if entry.process.writes_past_lease() && !entry.is_dead() {
                     measured.past_lease += entry.regions.len();
                 }
             }
         }
-        for key in &died {
-            if let Some(mut entry) = cx.leader.nodes().get_mut(key) {
-                cx.leader.quarantine().record_death((key, &mut entry), now);
-            }
-        }
+        cx.leader.quarantine().record_deaths(&died, now);
         cx.leader.quarantine().revoke_deaths(&revived);
         cx.brake.observe_absent(absent, now);
         for node in &changed {
             presence::report_change(cx, node, now);
         }
-        cx.node_counts = FleetHealth { nodes: measured.alive, silent: 0 };
+        cx.pools.recount(measured.alive, standings);
         cx.leader.metrics().set_node_gauges(measured);
         cx.leader.pacing().adjust_heartbeat_interval(not_lost);
         cx.leader.pacing().set_fleet_size(not_lost, holders);
         self.observe_pools(cx, troubled, now);
-        cx.lost_nodes = gone;
-        // The brake still counts a recent loss.
-        gone_for_good.retain(|key| !self.recent_losses.contains(key));
-        cx.gone_for_good = gone_for_good;
         self.counted_at = Some(now);
     }
 
     /// Passes the members of each troubled pool to its brake. A fleet without silence costs no second walk.
     fn observe_pools(&self, cx: &mut Context, troubled: BTreeSet<PoolKey>, now: BootTime) {
-        cx.pools.retain(|key, pool| pool.is_engaged() || troubled.contains(key));
-        let keys = troubled.into_iter().chain(cx.pools.keys().cloned());
+        let engaged = cx.pools.brakes().filter(|(_, brake)| brake.is_engaged()).map(|(key, _)| key.clone());
+        let keys = troubled.into_iter().chain(engaged);
         let mut censuses: BTreeMap<PoolKey, Census> = keys.map(|key| (key, Census::default())).collect();
         if censuses.is_empty() {
-            return;
+            return cx.pools.observe(censuses, now);
         }
+        let doubted: BTreeSet<NodeKey> = cx.pools.doubted().collect();
         let listening = cx.leader.nodes().silence_clock();
-        for node in cx.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode) {
+        for node in cx.leader.nodes().datanodes() {
             let key = node.key();
             let Some(census) = censuses.get_mut(&node.pool(key)) else { continue };
             let matters = (!node.regions.is_empty() || self.recent_losses.contains(key))
-                && !is_expected(cx, key, &node, now);
+                && !is_expected(&cx.settings, key, &node, now);
             if matches!(cx.leader.nodes().health(&node, &listening, now), Health::Alive) {
-                let (is_doubted, joined_at) =
-                    (cx.doubted_nodes.contains(key), node.balance_history.joined_at);
+                let (is_doubted, joined_at) = (doubted.contains(key), node.history.joined_at());
                 census.add_live(is_doubted && matters);
                 // A replacement that joined in an earlier term got no regions while the brake was engaged.
-                if node.seen_in_term && !is_doubted && (joined_at.is_some() || node.regions.is_empty()) {
-                    census.add_newcomer(key.id, (joined_at, node.record_revision));
+                if node.liveness.is_seen() && !is_doubted && (joined_at.is_some() || node.regions.is_empty())
+                {
+                    census.add_newcomer(key.id, (joined_at, node.process.record_revision()));
                 }
             } else if matters {
-                let silence = presence::silence(cx, &node, now);
-                let heard = (node.seen_in_term.then(|| now.before(silence)), node.record_revision);
+                let silence = presence::silence(&cx.leader, &node, now);
+                let heard =
+                    (node.liveness.is_seen().then(|| now.before(silence)), node.process.record_revision());
                 census.add_silent(key.id, heard, node.is_automatic(key), silence);
             }
         }
-        for (key, census) in censuses {
-            let has_lost_member = cx.silent_by_pool.contains_key(&key);
-            cx.pools.entry(key).or_default().observe(census, has_lost_member, now);
-        }
+        cx.pools.observe(censuses, now);
     }
 
     /// Logs and records each change between held and running failovers once.
     fn report_brake(&mut self, cx: &Context, now: BootTime) {
         let (verdict, term) =
-            (cx.brake_decision(cx.worst_pool(|_| true), now), cx.leader.leadership().term());
+            (cx.brake_decision(cx.pools.worst(|_| true), now), cx.leader.leadership().term());
         self.update_metric(cx, &verdict);
         // An operator's pause has its own event, and hides the decisions of the brakes.
         if let BrakeDecision::Paused { why: why @ PauseReason::Operator { .. } } = &verdict {
@@ -210,7 +204,7 @@ impl FleetMonitor {
             cx.leader.writer().record_event(StoredEvent { cluster_id: pool.cluster().0, ..event });
         };
         let mut released = std::mem::take(&mut self.engaged);
-        for (pool, _) in cx.pools.iter().filter(|(_, pool)| pool.is_engaged()) {
+        for (pool, _) in cx.pools.brakes().filter(|(_, brake)| brake.is_engaged()) {
             let BrakeDecision::ReapedOnly { why, .. } = cx.brake_decision(Some(pool), now) else { continue };
             self.engaged.insert(pool.clone());
             if !released.remove(pool) {
@@ -246,13 +240,13 @@ impl FleetMonitor {
 
 /// Returns whether a datanode may have failed a moment ago.
 fn is_doubted(node: &Node, listening: &SilenceClock, now: BootTime) -> bool {
-    node.heartbeats.is_some_and(|heard| !heard.has_stream() || heard.is_overdue(listening, now))
+    node.liveness.heartbeats().is_some_and(|heard| !heard.has_stream() || heard.is_overdue(listening, now))
         && Safeguard::TargetIsHeard.is_enabled()
 }
 
 /// Returns whether a datanode's silence has a known cause: its process has ended or is shutting down, or its
 /// restart is announced. Such silence does not indicate a fault of the network or the leader, and must not
 /// delay other failovers.
-fn is_expected(cx: &Context, key: &NodeKey, node: &Node, now: BootTime) -> bool {
-    node.is_dead() || node.is_leaving || cx.settings.restarts_until(key, now).is_some()
+fn is_expected(settings: &OperatorSettings, key: &NodeKey, node: &Node, now: BootTime) -> bool {
+    node.is_dead() || node.process.is_leaving() || settings.restarts_until(key, now).is_some()
 }

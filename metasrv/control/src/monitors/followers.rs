@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use metasrv_core::follower::plan::{Host, Presence};
 use metasrv_core::health_verdict::Contact;
-use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId, Role};
+use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId};
 use metasrv_core::impairment::Fitness;
 use metasrv_core::pool::PoolKey;
 use metasrv_core::time::BootTime;
@@ -26,7 +26,7 @@ use crate::context::view::{self, LONG_WALK_REGIONS};
 use crate::context::{Context, TICK_INTERVAL};
 use crate::procedures::transaction::RetryTimer;
 use instructions::Instructor;
-use metasrv_leader::{KnownKeyspace, Node};
+use metasrv_leader::{KnownKeyspace, Leader, Node};
 use pass::PassResult;
 use warning::MissingFollowers;
 
@@ -105,7 +105,7 @@ impl FollowerMonitor {
         }
         self.next_pass = now + TICK_INTERVAL;
         self.warning.report(&cx.leader, now);
-        if !self.has_work(cx, now) {
+        if !self.has_work(&cx.leader, now) {
             return;
         }
         let inputs = self.collect_inputs(cx, now);
@@ -128,9 +128,9 @@ impl FollowerMonitor {
     }
 
     /// Returns whether followers are wanted, or any are left. Without followers, this is all that the monitor does.
-    fn has_work(&mut self, cx: &Context, now: BootTime) -> bool {
+    fn has_work(&mut self, leader: &Leader, now: BootTime) -> bool {
         let was_used = self.next_idle_check == BootTime::MAX;
-        if cx.leader.wants_followers() {
+        if leader.wants_followers() {
             self.next_idle_check = BootTime::MAX;
             return true;
         }
@@ -141,7 +141,7 @@ impl FollowerMonitor {
         if !was_used && now < self.next_idle_check {
             return false;
         }
-        let has_leftovers = cx.leader.nodes().iter().any(|entry| !entry.follower_reports().copies.is_empty());
+        let has_leftovers = leader.nodes().iter().any(|entry| !entry.follower_reports().copies().is_empty());
         self.next_idle_check = if has_leftovers { BootTime::MAX } else { now + IDLE_INTERVAL };
         if !has_leftovers {
             self.settled = None;
@@ -156,7 +156,7 @@ impl FollowerMonitor {
         let mut inputs = Inputs {
             hosts: BTreeMap::new(),
             reconnecting: BTreeSet::new(),
-            held_pools: cx.pools.keys().filter(|pool| cx.is_braked(Some(pool), now)).cloned().collect(),
+            held_pools: cx.braked_pools(now).cloned().collect(),
             is_held: view::common_pause(cx, now).is_some(),
             claimed: cx.claims.regions(),
             failed: BTreeSet::new(),
@@ -165,7 +165,7 @@ impl FollowerMonitor {
             keyspaces: leader.keyspaces().ready_keyspaces(),
             version: leader.followers().placements().version(),
         };
-        let datanodes = leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode);
+        let datanodes = leader.nodes().datanodes();
         let clusters: BTreeSet<ClusterId> = datanodes.map(|entry| entry.key().cluster).collect();
         let (absent_before, mut max_lag_ms) = (std::mem::take(&mut self.absent_since), 0);
         for cluster in clusters {
@@ -174,13 +174,13 @@ impl FollowerMonitor {
                 let key = NodeKey::datanode(cluster, candidate.node);
                 let Some(node) = leader.nodes().get(&key) else { continue };
                 let (contact, reports) = (leader.nodes().contact(&node, now), node.follower_reports());
-                let nonce = node.holder.current().map_or(0, |process| process.nonce);
-                let versions = [nonce, node.regions.revision(), reports.version];
+                let nonce = node.process.current().map_or(0, |process| process.nonce);
+                let versions = [nonce, node.regions.revision(), reports.version()];
                 inputs.version = versions.into_iter().fold(inputs.version, u64::wrapping_add);
-                inputs.failed.extend(node.failures.keys().filter(|id| node.failure(**id).is_some()));
+                inputs.failed.extend(node.regions.current_failures().map(|(id, _)| id));
                 inputs.reconnecting.extend((contact == Contact::Awaited).then(|| node.pool(&key)));
-                if contact == Contact::Heard && !reports.copies.is_empty() {
-                    max_lag_ms = reports.max_lag_ms.max(max_lag_ms);
+                if contact == Contact::Heard && !reports.copies().is_empty() {
+                    max_lag_ms = reports.max_lag_ms().max(max_lag_ms);
                 }
                 let presence = presence(&node, contact).unwrap_or_else(|| {
                     let since = absent_before.get(&key).copied().unwrap_or(now);
@@ -188,7 +188,7 @@ impl FollowerMonitor {
                     let is_awaited = now.since(since) < cx.balance_timing.follower_replace_after;
                     if is_awaited || candidate.is_restarting { Presence::Absent } else { Presence::Expired }
                 });
-                let ready_at = node.balance_history.uptime.ready_at(cx.balance_timing.delay);
+                let ready_at = node.history.uptime().ready_at(cx.balance_timing.delay);
                 let mut host = Host::new(candidate, presence);
                 host.is_drained = view::is_drained_by_operator(cx, &key);
                 host.is_balanced = host.candidate.is_balanced && now >= ready_at;
@@ -235,8 +235,8 @@ impl FollowerMonitor {
 
 /// Returns whether a connected datanode can keep copies, or `None` if the datanode is absent.
 fn presence(node: &Node, contact: Contact) -> Option<Presence> {
-    let is_working = !node.is_leaving && node.write_health.vitals.fitness() != Fitness::Impaired;
-    match node.takes_followers.filter(|_| contact == Contact::Heard)? {
+    let is_working = !node.process.is_leaving() && node.health.vitals().fitness() != Fitness::Impaired;
+    match node.process.takes_followers().filter(|_| contact == Contact::Heard)? {
         true => is_working.then_some(Presence::Present),
         false => Some(Presence::Unsupported),
     }

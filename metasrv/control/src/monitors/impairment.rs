@@ -11,9 +11,10 @@ use metasrv_base::conditions::Kind;
 use metasrv_base::event_kind::EventKind;
 use metasrv_base::format::{format_count, format_list};
 use metasrv_core::health_verdict::Contact;
-use metasrv_core::id::{ClusterId, NodeId, NodeKey, Role};
+use metasrv_core::id::{ClusterId, NodeId, NodeKey};
 use metasrv_core::impairment::{Fitness, Guards, Hold, Member, Outage, Vitals};
 use metasrv_core::time::BootTime;
+use metasrv_leader::Leader;
 use metasrv_proto::admin::StoredEvent;
 use metasrv_store::schema::event::{new_event, node_event};
 
@@ -79,7 +80,7 @@ impl ImpairmentMonitor {
             return;
         }
         self.next_review = now + REVIEW_INTERVAL;
-        let mut clusters = snapshot_nodes(cx, now);
+        let mut clusters = snapshot_nodes(&cx.leader, now);
         for cluster in cx.impairment.guards.keys() {
             clusters.entry(*cluster).or_default();
         }
@@ -130,13 +131,13 @@ impl ImpairmentMonitor {
                 .insert((cluster, storage.to_owned()), describe_outage(storage, outage, nodes));
         }
         for (storage, outage) in ended {
-            self.end_outage(cx, cluster, storage, outage, nodes);
+            self.end_outage(&cx.leader, cluster, storage, outage, nodes);
         }
     }
 
     fn end_outage(
         &mut self,
-        cx: &Context,
+        leader: &Leader,
         cluster: ClusterId,
         storage: String,
         outage: Outage,
@@ -146,14 +147,14 @@ impl ImpairmentMonitor {
         for node in
             nodes.iter().filter(|node| *node.storage == storage && node.fitness() == Fitness::Probation)
         {
-            if let Some(mut entry) = cx.leader.nodes().get_mut(&NodeKey::datanode(cluster, node.id)) {
-                entry.write_health.vitals.excuse(onset);
+            if let Some(mut entry) = leader.nodes().lock(&NodeKey::datanode(cluster, node.id)) {
+                entry.excuse(onset);
             }
         }
         let why = format!("most datanodes of storage {storage} have passed their checks for 30 s");
         if self.down.remove(&(cluster, storage)) {
-            tracing::info!(term = %cx.leader.leadership().term(), "{why}");
-            cx.leader.writer().record_event(StoredEvent {
+            tracing::info!(term = %leader.leadership().term(), "{why}");
+            leader.writer().record_event(StoredEvent {
                 cluster_id: cluster.0,
                 ..new_event(EventKind::StorageRecovered, &why)
             });
@@ -231,26 +232,26 @@ impl ImpairmentMonitor {
 }
 
 /// Copies the datanodes that send heartbeats, or that a new leader still expects. Failover handles the others.
-fn snapshot_nodes(cx: &Context, now: BootTime) -> BTreeMap<ClusterId, Vec<NodeSnapshot>> {
+fn snapshot_nodes(leader: &Leader, now: BootTime) -> BTreeMap<ClusterId, Vec<NodeSnapshot>> {
     let mut clusters: BTreeMap<ClusterId, Vec<NodeSnapshot>> = BTreeMap::new();
-    for entry in cx.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode) {
-        let contact = cx.leader.nodes().contact(&entry, now);
+    for entry in leader.nodes().datanodes() {
+        let contact = leader.nodes().contact(&entry, now);
         if !matches!(contact, Contact::Heard | Contact::Awaited) {
             continue;
         }
-        let (vitals, stuck_regions) = (entry.write_health.vitals, entry.stuck_regions());
+        let (vitals, stuck_regions) = (*entry.health.vitals(), entry.stuck_regions());
         let has_failing_requests = entry.failing_regions() > 0;
         let has_problem = vitals.is_failing() || stuck_regions > 0 || has_failing_requests;
         clusters.entry(entry.key().cluster).or_default().push(NodeSnapshot {
             id: entry.key().id,
-            storage: Arc::clone(&entry.storage),
-            fences: entry.fences,
+            storage: Arc::clone(entry.storage.id()),
+            fences: entry.process.abilities().fences,
             vitals: (contact == Contact::Heard).then_some(vitals),
             has_regions: !entry.regions.is_empty(),
             stuck_regions,
             has_failing_requests,
             problems: if has_problem { entry.describe_problems() } else { String::new() },
-            checks_wanted: entry.write_health.checks_wanted,
+            checks_wanted: entry.health.checks_wanted(),
         });
     }
     clusters.values_mut().for_each(|nodes| nodes.sort_unstable_by_key(|node| node.id));
@@ -272,9 +273,9 @@ fn request_checks(cx: &Context, cluster: ClusterId, nodes: &[NodeSnapshot]) {
         let is_wanted = failing.get(&*node.storage).is_some_and(|count| *count > usize::from(fails(node)))
             || matches!(hold, Some(Hold::Suspected { .. }));
         if is_wanted != node.checks_wanted
-            && let Some(mut entry) = cx.leader.nodes().get_mut(&key)
+            && let Some(mut entry) = cx.leader.nodes().lock(&key)
         {
-            entry.write_health.checks_wanted = is_wanted;
+            entry.request_checks(is_wanted);
         }
     }
 }

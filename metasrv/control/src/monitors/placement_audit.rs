@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use metasrv_base::conditions::Kind;
 use metasrv_base::format::{format_count, format_list, format_named};
-use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId, Role};
+use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId};
 use metasrv_core::impairment::Fitness;
 use metasrv_core::placement::{Candidate, Needs, Reach, is_allowed, suitable};
 use metasrv_core::time::BootTime;
@@ -66,9 +66,9 @@ impl PlacementAudit {
             return;
         }
         let (mut clusters, mut unheard, mut size) = (BTreeSet::new(), BTreeSet::new(), 0_usize);
-        for entry in cx.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode) {
+        for entry in cx.leader.nodes().datanodes() {
             clusters.extend((!entry.regions.is_empty()).then_some(entry.key().cluster));
-            unheard.extend((!entry.seen_in_term).then_some(*entry.key()));
+            unheard.extend((!entry.liveness.is_seen()).then_some(*entry.key()));
             size = size.saturating_add(entry.regions.len()).saturating_add(REGIONS_PER_NODE);
         }
         let interval = INTERVAL_PER_REGION.saturating_mul(u32::try_from(size).unwrap_or(u32::MAX));
@@ -144,7 +144,7 @@ fn classify_regions(leader: &Leader, node: &NodeKey) -> BTreeMap<AuditClass, Reg
         let class = AuditClass {
             keyspace: region.range().map(|range| range.keyspace_id()),
             group: region.group().cloned(),
-            storage: Arc::clone(region.attributes.storage.as_ref().unwrap_or(&entry.storage)),
+            storage: Arc::clone(region.attributes.storage.as_ref().unwrap_or(entry.storage.id())),
         };
         let regions = classes.entry(class).or_default();
         regions.count = regions.count.saturating_add(1);

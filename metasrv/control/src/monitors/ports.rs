@@ -32,7 +32,7 @@ use std::time::{Duration, SystemTime};
 use metasrv_base::peer::{PeerConnector, is_invalid_certificate, server_expiry};
 use metasrv_core::detector::SilenceClock;
 use metasrv_core::guard::Safeguard;
-use metasrv_core::id::{Incarnation, NodeKey, Role};
+use metasrv_core::id::{Incarnation, NodeKey};
 use metasrv_core::time::BootTime;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
@@ -139,11 +139,13 @@ impl PortProber {
         self.refusals.retain_current(&cx.leader);
         let listening = cx.leader.nodes().silence_clock();
         let is_shedding = cx.leader.pacing().is_shedding();
-        let datanodes = cx.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode);
+        let datanodes = cx.leader.nodes().datanodes();
         let mut due: Vec<(bool, NodeKey)> = datanodes
-            .filter(|entry| cx.leader.fencing().is_relied_on_for(&entry.storage))
+            .filter(|entry| cx.leader.fencing().is_relied_on_for(entry.storage.id()))
             // Only a refusal can count in an overload, and a process that has a stream has not exited.
-            .filter(|entry| !is_shedding || !has_stream(entry) || entry.port != ProbeState::Responsive)
+            .filter(|it| {
+                !is_shedding || !it.liveness.has_stream() || it.liveness.port() != ProbeState::Responsive
+            })
             .filter(|entry| {
                 is_probe_useful(entry, &listening, now) || self.refusals.needs_probe(entry.key(), entry)
             })
@@ -155,8 +157,8 @@ impl PortProber {
         due.sort_by_key(|(is_routine, _)| *is_routine);
         for (_, node) in due.into_iter().take(MAX_PROBES.saturating_sub(self.in_flight)) {
             let Some(entry) = cx.leader.nodes().get(&node) else { continue };
-            let (process, addr) = (entry.holder.current(), entry.addr.clone());
-            let has_left = entry.seen_in_term && !has_stream(&entry);
+            let (process, addr) = (entry.process.current(), entry.labels.addr().to_owned());
+            let has_left = entry.liveness.is_seen() && !entry.liveness.has_stream();
             drop(entry);
             self.in_flight = self.in_flight.saturating_add(1);
             self.next_probe.insert(node, (BootTime::MAX, false));
@@ -183,8 +185,8 @@ impl PortProber {
 /// Returns whether a probe is needed, either to learn how the port behaves or to check that the process is
 /// alive.
 fn is_probe_useful(node: &Node, listening: &SilenceClock, now: BootTime) -> bool {
-    let is_informative = match node.port {
-        ProbeState::Unknown => has_stream(node),
+    let is_informative = match node.liveness.port() {
+        ProbeState::Unknown => node.liveness.has_stream(),
         ProbeState::Inherited | ProbeState::Accepting => true,
         ProbeState::Responsive => is_in_doubt(node, listening, now),
         ProbeState::Refusing(_) | ProbeState::Unresponsive(_) => false,
@@ -192,23 +194,15 @@ fn is_probe_useful(node: &Node, listening: &SilenceClock, now: BootTime) -> bool
     is_informative && !node.regions.is_empty() && !node.is_dead()
 }
 
-fn has_stream(node: &Node) -> bool {
-    node.heartbeats.is_some_and(|heartbeats| heartbeats.has_stream())
-}
-
-fn is_overdue(node: &Node, listening: &SilenceClock, now: BootTime) -> bool {
-    node.heartbeats.is_some_and(|heartbeats| heartbeats.is_overdue(listening, now))
-}
-
 fn is_in_doubt(node: &Node, listening: &SilenceClock, now: BootTime) -> bool {
-    !has_stream(node) || is_overdue(node, listening, now)
+    !node.liveness.has_stream() || node.liveness.is_overdue(listening, now)
 }
 
 /// Returns whether an unanswered probe is enough to mark the datanode as lost.
 fn silence_proves_loss(node: &Node, listening: &SilenceClock, now: BootTime) -> bool {
-    is_overdue(node, listening, now)
+    node.liveness.is_overdue(listening, now)
         && listening.elapsed(now) >= SILENCE_GRACE_PERIOD
-        && now >= node.trusted_until
+        && !node.liveness.is_trusted(now)
 }
 
 /// Everything that one probe has found.
@@ -285,8 +279,8 @@ impl PortProber {
         let listening = cx.leader.nodes().silence_clock();
         self.in_flight = self.in_flight.saturating_sub(1);
         self.next_probe.remove(&node);
-        let Some(mut entry) = cx.leader.nodes().get_mut(&node) else { return };
-        if entry.holder.current() != process {
+        let Some(mut entry) = cx.leader.nodes().lock(&node) else { return };
+        if entry.process.current() != process {
             return;
         }
         let refusals = &mut self.refusals;
@@ -303,16 +297,9 @@ impl PortProber {
             }
             (_, port) => port,
         };
-        let before = std::mem::replace(&mut entry.port, next);
-        if (before == ProbeState::Unknown) != (next == ProbeState::Unknown) {
-            // Make the next heartbeat store the new port state with the lease record.
-            entry.lease_due_at = BootTime::ZERO;
-        }
-        if matches!(next, ProbeState::Refusing(_)) {
-            entry.port_evidence.record_refusal(process);
-        }
+        entry.record_port_state(next);
         let is_in_doubt = is_in_doubt(&entry, &listening, now);
-        let addr = entry.addr.clone();
+        let addr = entry.labels.addr().to_owned();
         drop(entry);
         let why = match next {
             ProbeState::Refusing(_) => "the heartbeat stream has ended, and the port refuses connections",

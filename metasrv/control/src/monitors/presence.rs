@@ -12,18 +12,19 @@ use metasrv_proto::admin::StoredEvent;
 use metasrv_store::schema::event;
 
 use crate::context::Context;
-use metasrv_leader::{Node, ProbeState};
+use metasrv_leader::{Leader, Node, ProbeState};
 
 /// Returns whether the datanode's loss or return still has to be reported.
 pub fn has_changed(cx: &Context, key: &NodeKey, node: &Node, health: &Health, now: BootTime) -> bool {
-    if node.lost_event.is_some() {
+    if node.liveness.lost_event().is_some() {
         return cx.leader.nodes().is_alive(node, now);
     }
+    let is_seen = node.liveness.is_seen();
     // An earlier leader has reported the losses before this term. A process that already has a successor was
     // restarted, not lost.
-    let is_lost = match node.exit_proof.as_ref().filter(|_| node.is_dead()) {
-        Some(certificate) => node.seen_in_term && certificate.proof == Proof::Reaped,
-        None => matches!(health, Health::Lost { .. }) && (node.seen_in_term || !node.regions.is_empty()),
+    let is_lost = match node.process.exit_proof().filter(|_| node.is_dead()) {
+        Some(certificate) => is_seen && certificate.proof == Proof::Reaped,
+        None => matches!(health, Health::Lost { .. }) && (is_seen || !node.regions.is_empty()),
     };
     is_lost && !node.has_left() && cx.settings.restarts_until(key, now).is_none()
 }
@@ -31,36 +32,34 @@ pub fn has_changed(cx: &Context, key: &NodeKey, node: &Node, health: &Health, no
 /// Records and logs the datanode's loss or return, if that is still unreported.
 pub fn report_change(cx: &Context, key: &NodeKey, now: BootTime) {
     let (leader, term) = (&cx.leader, cx.leader.leadership().term());
-    let Some(mut node) = leader.nodes().get_mut(key) else { return };
+    let Some(mut node) = leader.nodes().lock(key) else { return };
     if !has_changed(cx, key, &node, &leader.nodes().health(&node, &leader.nodes().silence_clock(), now), now)
     {
         return;
     }
     let regions = node.regions.len();
-    if let Some(cause_id) = node.lost_event.take() {
-        node.balance_history.uptime.record_start(now);
-        leader
-            .writer()
-            .queue_event(StoredEvent { cause_id, ..event::node_returned(key, "heartbeats have resumed") });
+    if let Some(cause_id) = node.liveness.lost_event() {
+        node.record_return(now);
+        let event = event::node_returned(key, "heartbeats have resumed");
+        leader.writer().queue_event(StoredEvent { cause_id, ..event });
         tracing::info!(%term, node = %key, regions, "datanode {} is back", key.id);
     } else {
-        let why = format!("the datanode {}", describe_absence(cx, &node, now));
-        node.balance_history.uptime.record_loss(now);
-        node.lost_event = Some(leader.writer().queue_event(event::node_lost(key, &why)));
+        let why = format!("the datanode {}", describe_absence(&cx.leader, &node, now));
+        node.record_loss(leader.writer().queue_event(event::node_lost(key, &why)), now);
         tracing::warn!(%term, node = %key, regions, "datanode {} is lost: {why}", key.id);
     }
 }
 
 /// Returns how long this leader has received no heartbeat from the datanode.
-pub fn silence(cx: &Context, node: &Node, now: BootTime) -> Duration {
-    let listening = cx.leader.nodes().silence_clock();
-    node.heartbeats.map_or_else(|| listening.elapsed(now), |heard| heard.silence(&listening, now))
+pub fn silence(leader: &Leader, node: &Node, now: BootTime) -> Duration {
+    let listening = leader.nodes().silence_clock();
+    node.liveness.heartbeats().map_or_else(|| listening.elapsed(now), |heard| heard.silence(&listening, now))
 }
 
 /// Describes a datanode that sends no heartbeats, as a phrase to follow its name, such as "has ended".
-pub fn describe_absence(cx: &Context, node: &Node, now: BootTime) -> String {
-    let silent = format!("has been silent for {}", format_duration(silence(cx, node, now)));
-    match node.port {
+pub fn describe_absence(leader: &Leader, node: &Node, now: BootTime) -> String {
+    let silent = format!("has been silent for {}", format_duration(silence(leader, node, now)));
+    match node.liveness.port() {
         _ if node.has_left() => "was shut down gracefully".to_owned(),
         _ if node.is_dead() => "has exited".to_owned(),
         ProbeState::Refusing(_) => format!("{silent}, and its port refuses connections"),

@@ -259,8 +259,9 @@ impl StorageComparison<'_> {
             format_list(names.iter().take(10)),
         );
         // The application of a sidecar finds its data by key, whatever the regions.
+        let nodes = self.leader.nodes();
         let has_sidecars =
-            self.leader.nodes().iter().any(|it| it.is_sidecar(it.key()) && *it.storage == *self.storage);
+            nodes.iter().any(|it| it.is_sidecar(it.key()) && **it.storage.id() == *self.storage);
         self.record_compared(Vec::from_iter((!has_sidecars).then_some(warning))).await?;
         reshape::release(self.leader, self.mailbox, routes, Epoch(0)).await.map_err(|error| error.to_string())
     }
@@ -423,9 +424,7 @@ async fn confirm_now(
     reshape::release(leader, mailbox, held, Epoch(0)).await.map_err(ControlError::from)?;
     let rebuild = record.value.rebuild.clone().filter(|_| !waiting);
     let value = RecoveryRecord { warnings: Vec::new(), rebuild, ..record.value.clone() };
-    leader
-        .recovery()
-        .write_recovery(&mut record, value, vec![event::new_event(EventKind::RestoreConfirmed, &why)])
-        .await?;
+    let events = vec![event::new_event(EventKind::RestoreConfirmed, &why)];
+    leader.recovery().write_recovery(&mut record, value, events).await?;
     Ok(response)
 }

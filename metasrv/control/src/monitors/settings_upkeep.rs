@@ -69,7 +69,7 @@ impl SettingsUpkeep {
         let back = |node: &NodeKey| {
             leader.nodes().get(node).filter(|it| leader.nodes().contact(it, now) != Contact::Silent)
         };
-        cx.settings.end_restarts(|node| Some(back(node)?.holder.current()?.epoch), now);
+        cx.settings.end_restarts(|node| Some(back(node)?.process.current()?.epoch), now);
         cx.settings.apply_to(&mut cx.brake, now);
         if let Some((node, change)) = cx.settings.remove_expired(cx.leader.writer().keys(), now) {
             self.commit(cx, change, ReportTarget::Log(event::restart_over(&node)));
@@ -100,7 +100,7 @@ impl SettingsUpkeep {
 
     fn readmit_returned(&mut self, cx: &mut Context, now: BootTime) {
         let nodes = cx.leader.nodes();
-        let is_back = |node: &NodeKey| nodes.get(node).is_some_and(|entry| entry.seen_in_term);
+        let is_back = |node: &NodeKey| nodes.get(node).is_some_and(|entry| entry.liveness.is_seen());
         let back = cx.settings.all_decommissioned().map(|(_, node)| node).filter(is_back);
         let back: Vec<NodeKey> = back.take(MAX_CHANGES_PER_CHECK).collect();
         for node in back {
@@ -143,7 +143,7 @@ impl SettingsUpkeep {
     }
 
     fn remove_automatic(&mut self, cx: &mut Context) {
-        let mut gone = std::mem::take(&mut cx.gone_for_good);
+        let mut gone = cx.pools.take_departed();
         gone.retain(|key| is_unused(cx, key) && !cx.settings.is_changing(SettingSubject::Node(*key)));
         gone.truncate(cx.leader.writer().batch_size().min(MAX_CHANGES_PER_CHECK));
         // The setting goes first, because no later check would find it.
@@ -179,7 +179,7 @@ fn is_departed(
     now: BootTime,
     wall_ms: u64,
 ) -> bool {
-    let silent = Duration::from_millis(wall_ms.saturating_sub(node.last_activity_ms));
+    let silent = Duration::from_millis(wall_ms.saturating_sub(node.liveness.last_activity_ms()));
     let decommissioned = cx.settings.is_decommissioned(key);
     key.role == Role::Datanode
         && node.regions.is_empty()

@@ -66,7 +66,7 @@ impl TakeOverMonitor {
                 return false;
             };
             pending.failing = pending.failing.filter(|(epoch, _)| *epoch == part.epoch);
-            if !entry.has_pending_take_over(*id) {
+            if !entry.regions.has_pending_take_over(*id) {
                 *pending = PendingTakeOver::default();
                 let about = Arc::new(
                     region.attributes.with_common(|common| SharedAttributes { takes_over: None, ..common }),
@@ -77,7 +77,7 @@ impl TakeOverMonitor {
                     revision: region.revision,
                     route: Some(region.with_attributes(about)),
                 });
-            } else if let Some(failure) = entry.failure(*id) {
+            } else if let Some(failure) = entry.regions.failure(*id) {
                 let (_, since) = pending.failing.get_or_insert((part.epoch, now));
                 if now.since(*since) >= UNDO_AFTER {
                     *since = now;

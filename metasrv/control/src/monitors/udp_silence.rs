@@ -4,8 +4,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use metasrv_base::wire;
-use metasrv_core::detector::Heartbeats;
 use metasrv_core::id::NodeKey;
 use metasrv_core::time::BootTime;
 use metasrv_core::udp_renewal::SilenceAction;
@@ -46,28 +44,19 @@ impl UdpSilence {
             (TICK_INTERVAL, 0_i64, Vec::new(), BTreeSet::new());
         let (left, until) =
             if now < self.budget.1 { self.budget } else { (MAX_HEARTBEAT_REQUESTS, now + TICK_INTERVAL) };
-        for mut node in leader.nodes().iter_mut() {
-            let key = *node.key();
-            let Some(watch) = node.heartbeats.as_mut().and_then(Heartbeats::udp_timer) else { continue };
-            let due = watch.due(listened);
+        leader.nodes().poll_udp_timers(listened, |key, due| {
             udp_nodes += i64::from(due != SilenceAction::Suspicion);
+            let is_probed = due == SilenceAction::Question && silent.len() < left;
             match due {
                 SilenceAction::In(wait) => next = next.min(wait),
-                SilenceAction::Question if silent.len() < left => {
-                    watch.record_probe(listened);
-                    silent.push(key);
-                }
-                SilenceAction::Question => {}
+                SilenceAction::Question => silent.extend(is_probed.then_some(key)),
                 SilenceAction::Suspicion => suspects.extend([key]),
             }
-        }
+            is_probed
+        });
         let budget = (left - silent.len(), until);
         for node in silent {
-            let header = Some(wire::response_header(
-                &node,
-                leader.leadership().term(),
-                leader.leadership().installation(),
-            ));
+            let header = Some(leader.leadership().header(&node));
             // Ignore a failed push: the node then counts as not responding.
             let _ = mailbox
                 .pushers()

@@ -28,7 +28,7 @@ use super::{Action, Event, Outcome, Procedure, Step, events};
 use crate::context::claims::Claim;
 use crate::context::settings::SettingChange;
 use crate::context::{Context, view};
-use metasrv_leader::{ControlError, Node};
+use metasrv_leader::{ControlError, Leader, Node};
 
 /// Interval between plans while nothing is known to have changed. Each plan walks the remaining regions.
 const REPLAN_INTERVAL: Duration = Duration::from_secs(1);
@@ -54,7 +54,7 @@ impl Action for DrainSpec {
     fn prepare(self: Box<Self>, cx: &Context, _: BootTime) -> Result<Box<dyn Procedure>, ControlError> {
         let DrainSpec { node, reason, leaving, cordon } = *self;
         let total = {
-            let entry = cx.leader.nodes().get(&node).filter(|entry| entry.holder.current().is_some());
+            let entry = cx.leader.nodes().get(&node).filter(|entry| entry.process.current().is_some());
             entry
                 .ok_or_else(|| ControlError::NotFound(cx.leader.nodes().datanode_not_found(&node)))?
                 .regions
@@ -124,7 +124,7 @@ impl Procedure for DrainRun {
         if now < self.plan_at && self.planned_version == cx.claims.capacity_version() {
             return Step::Wait(self.plan_at);
         }
-        if self.has_process_ended(cx) {
+        if self.has_process_ended(&cx.leader) {
             return self.delete(End::Left, "").into();
         }
         let moves = match self.plan(cx, now) {
@@ -273,12 +273,12 @@ impl DrainRun {
     }
 
     /// Returns whether the drain is for a process that was shutting down, and that process has ended.
-    fn has_process_ended(&self, cx: &Context) -> bool {
+    fn has_process_ended(&self, leader: &Leader) -> bool {
         let nonce = self.stored.leaving_nonce;
         let runs = |node: &Node| {
-            !node.is_dead() && node.holder.current().is_some_and(|process| process.nonce == nonce)
+            !node.is_dead() && node.process.current().is_some_and(|process| process.nonce == nonce)
         };
-        nonce != 0 && !cx.leader.nodes().get(&self.node()).is_some_and(|entry| runs(&entry))
+        nonce != 0 && !leader.nodes().get(&self.node()).is_some_and(|entry| runs(&entry))
     }
 
     /// Returns the core's next step, or `None` while the datanode is lost and still has regions.

@@ -19,7 +19,6 @@
 
 use std::time::Duration;
 
-use metasrv_base::wire;
 use metasrv_core::grant::Reported;
 use metasrv_core::id::{Epoch, NodeKey, RegionId};
 use metasrv_core::procedure::ProcedureId;
@@ -140,18 +139,14 @@ async fn deliver(
         && leader.followers().follower_state(region, node).is_some()
     {
         let routed = leader.nodes().route_of(region).and_then(|(routed, _)| leader.nodes().get(&routed));
-        match routed.and_then(|routed| routed.follow_target(region)) {
+        match routed.and_then(|routed| routed.regions.follow_target(region)) {
             Some(target) => {
                 subject = FOLLOW_REGIONS;
                 instruction.action =
                     Some(instruction::Action::FollowRegions(FollowRegions { regions: vec![target] }));
             }
             // Closing would end the follower too. A heartbeat response ends only its role as a candidate.
-            None if leader
-                .nodes()
-                .get(node)
-                .is_some_and(|it| it.follower_reports().state(region).is_some()) =>
-            {
+            None if leader.nodes().get(node).and_then(|it| it.follower_reports().state(region)).is_some() => {
                 return Delivery::default();
             }
             None => {}
@@ -159,7 +154,7 @@ async fn deliver(
     }
     let mut message = mailbox.new_message(node, subject, Payload::Instruction(instruction));
     message.header = trace.map(|trace| MailboxHeader { tracing_context: trace.to_map() });
-    let header = wire::response_header(node, leader.leadership().term(), leader.leadership().installation());
+    let header = leader.leadership().header(node);
     let sent = mailbox.send(node, header, message, reply_timeout(&tell.instruction, timeouts)).await;
     let outcome = match &sent {
         Ok(_) => "replied",
@@ -225,7 +220,8 @@ fn route_attributes(leader: &Leader, instruction: &Instruction) -> RegionTarget 
     let (region, epoch) = region_and_epoch(instruction);
     let leads = leader.nodes().route_of(region).filter(|(_, routed)| *routed == epoch);
     let target = leads
-        .and_then(|(node, _)| leader.opener().opening_targets(&node, &[Reported { region, epoch }]).pop());
+        .and_then(|(node, _)| leader.nodes().get(&node))
+        .and_then(|node| leader.opener().opening_targets(&node, &[Reported { region, epoch }]).pop());
     target.unwrap_or_default()
 }
 

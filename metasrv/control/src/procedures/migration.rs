@@ -476,7 +476,10 @@ impl MigrationRun {
             self.stored().state == State::Closing && leader.followers().placements().lists(region, &from);
         let deferred = both().any(|migration| migration.state == State::Pausing);
         if withheld != self.withheld {
-            leader.nodes().withhold(&from, region, withheld);
+            match withheld {
+                true => leader.leases().withhold(&from, region),
+                false => leader.leases().resume(&from, region),
+            }
             self.withheld = withheld;
         }
         self.set_open_holds(leader, kept_open, deferred);
@@ -505,7 +508,7 @@ impl MigrationRun {
         leader.nodes().unwatch_region(&from, region);
         leader.nodes().unwatch_region(&to, region);
         if std::mem::take(&mut self.withheld) {
-            leader.nodes().withhold(&from, region, false);
+            leader.leases().resume(&from, region);
         }
         self.set_open_holds(leader, [false; 2], false);
     }
@@ -522,7 +525,11 @@ impl MigrationRun {
         };
         let first_error = |node: &NodeKey| {
             let entry = leader.nodes().get(node)?;
-            Some(format!("; datanode {} reported: {:?}", node.id, entry.move_errors.get(&self.region())?))
+            Some(format!(
+                "; datanode {} reported: {:?}",
+                node.id,
+                entry.regions.move_errors().get(&self.region())?
+            ))
         };
         let errors: String = [self.to(), self.from()].iter().filter_map(first_error).collect();
         match &self.last_error {

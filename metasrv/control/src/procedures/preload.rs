@@ -47,7 +47,8 @@ impl Action for PlannedMove {
             cx.leader.followers().placements().contains(region).then(|| cx.leader.nodes().route_of(region));
         let Some((from, epoch)) = route.flatten() else { return Ok(migration) };
         let target = NodeKey { id: to, ..from };
-        let supports = |node| cx.leader.nodes().get(node).is_some_and(|it| it.takes_followers == Some(true));
+        let supports =
+            |node| cx.leader.nodes().get(node).is_some_and(|it| it.process.abilities().takes_followers);
         if !supports(&target) && supports(&from) {
             return Err(ControlError::Refused(format!(
                 "region {region} has followers, which {target:#} does not support"

@@ -45,7 +45,7 @@ pub fn check_ready(cx: &Context, piece: &RangeRegion, now: BootTime) -> Result<(
         let why = format!("region {region} is not writable. Run `metactl why region {region}` for the cause");
         return Err(ControlError::Refused(why));
     }
-    if !entry.supports_ranges {
+    if !entry.process.abilities().supports_ranges {
         return Err(ControlError::Refused(format!(
             "the range of region {region} cannot change, because {node:#} does not check the keys of \
              writes (RegionServer::takes_ranges)"
@@ -70,7 +70,7 @@ pub async fn check_take_over(
     merged_into: Option<RegionId>,
 ) -> Result<(), ControlError> {
     let RangeRegion { node, region, epoch, range } = source;
-    if !leader.nodes().get(node).is_some_and(|entry| entry.checks_take_overs) {
+    if !leader.nodes().get(node).is_some_and(|entry| entry.process.abilities().checks_take_overs) {
         return Ok(());
     }
     let check = CheckTakeOver {

@@ -64,7 +64,7 @@ impl Action for SplitSpec {
 fn check_room(cx: &Context, node: &NodeKey) -> Result<(), ControlError> {
     let Some(entry) = cx.leader.nodes().get(node) else { return Ok(()) };
     let (limit, regions) =
-        (entry.region_limit(), entry.regions.len().saturating_add(cx.claims.incoming(node)));
+        (entry.labels.region_limit(), entry.regions.len().saturating_add(cx.claims.incoming(node)));
     if limit == 1 && entry.is_sidecar(node) {
         return Err(ControlError::Refused(format!(
             "{node:#} is a sidecar that serves one region. A keyspace with --while-owner cannot be split. For more \

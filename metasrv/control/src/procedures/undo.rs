@@ -26,7 +26,7 @@ use crate::context::claims::Claim;
 use crate::context::storage_calls::{self, StorageListing};
 use crate::context::{Context, view};
 use metasrv_leader::mailbox::HeartbeatMailbox;
-use metasrv_leader::{ControlError, Leader, RangeRegion, RouteEdit};
+use metasrv_leader::{ControlError, Leader, Node, RangeRegion, RouteEdit};
 
 /// A request to undo the split that created `region`, or the merge into it.
 ///
@@ -68,7 +68,7 @@ impl Procedure for UndoRun {
         let run = async move {
             let result = undo.run(&leader, &mailbox, &reason).await;
             if result.is_err() && !undo.was_withheld {
-                leader.nodes().withhold(&undo.taker.0.node, undo.taker.0.region, false);
+                leader.leases().resume(&undo.taker.0.node, undo.taker.0.region);
             }
             result.map(|(region, epoch)| Receipt { id, region, epoch, ..Receipt::default() })
         };
@@ -110,8 +110,8 @@ impl UndoPlan {
         let keys = part.range.clone().ok_or_else(finished)?;
         let parent = (keys == taker.0.range).then(|| piece(RegionId(part.region_id))).transpose()?;
         let is_unfit = |(piece, route): &(RangeRegion, Region)| {
-            let owes =
-                leader.nodes().get(&piece.node).is_none_or(|entry| entry.has_pending_take_over(piece.region));
+            let entry = leader.nodes().get(&piece.node);
+            let owes = entry.is_none_or(|entry| entry.regions.has_pending_take_over(piece.region));
             owes || route.awaits_recovery() || piece.range.end != keys.start
         };
         if parent.as_ref().is_some_and(is_unfit) {
@@ -122,12 +122,10 @@ impl UndoPlan {
             )));
         }
         let node = taker.0.node;
-        let mut entry = leader
-            .nodes()
-            .get_mut(&node)
-            .filter(|entry| entry.has_pending_take_over(id))
-            .ok_or_else(finished)?;
-        let lister = entry.lists_stored_regions.then_some(node).filter(|_| !entry.lacks_data_of(id));
+        let is_pending = |entry: &Node| entry.regions.has_pending_take_over(id);
+        let entry = leader.nodes().get(&node).filter(|entry| is_pending(entry)).ok_or_else(finished)?;
+        let can_list = entry.process.abilities().lists_stored_regions && !entry.regions.lacks_data_of(id);
+        let lister = can_list.then_some(node);
         // Undoing a merge brings back the id of the region that ended, so it needs the evidence of a listing.
         let stored_here = parent.is_some()
             && cx.take_overs.pending.get(&id).is_some_and(|it| it.stored_here == Some(part.epoch));
@@ -142,8 +140,8 @@ impl UndoPlan {
             )));
         }
         let was_withheld = entry.regions.is_withheld(&id);
-        entry.regions.withhold(id);
         drop(entry);
+        leader.leases().withhold_if(&node, id, is_pending).then_some(()).ok_or_else(finished)?;
         Ok(UndoPlan { taker, part, keys, parent, lister, was_withheld })
     }
 

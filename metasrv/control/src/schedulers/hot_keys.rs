@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_core::health_verdict::Contact;
-use metasrv_core::id::{NodeKey, RegionId, Role};
+use metasrv_core::id::{NodeKey, RegionId};
 use metasrv_core::pool::PoolKey;
 use metasrv_core::time::BootTime;
 use metasrv_leader::{ControlError, Leader, Reply, answer};
@@ -131,9 +131,9 @@ impl HotKeyWatcher {
 /// Returns the mean reads and writes per second of the datanodes that send heartbeats, for each pool.
 fn mean_datanode_loads(leader: &Leader, now: BootTime) -> BTreeMap<PoolKey, u64> {
     let mut pools: BTreeMap<PoolKey, (u64, u64)> = BTreeMap::new();
-    for node in leader.nodes().iter().filter(|node| node.key().role == Role::Datanode) {
+    for node in leader.nodes().datanodes() {
         if leader.nodes().contact(&node, now) == Contact::Heard {
-            let [reads, writes, _] = node.throughput.rates_and_size().map(Option::unwrap_or_default);
+            let [reads, writes, _] = node.load.throughput().rates_and_size().map(Option::unwrap_or_default);
             let (sum, count) = pools.entry(node.pool(node.key())).or_default();
             (*sum, *count) = (sum.saturating_add(reads).saturating_add(writes), *count + 1);
         }

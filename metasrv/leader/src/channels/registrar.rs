@@ -4,30 +4,23 @@ use std::sync::Arc;
 
 use metasrv_core::grant::Reported;
 use metasrv_core::id::{Incarnation, NodeKey, Term};
-use metasrv_proto::admin::DirectoryLock;
+use metasrv_proto::admin::NodeRecord;
 use tokio::sync::oneshot;
+
+/// A process that waits to be recorded.
+pub struct PendingProcess {
+    pub node: NodeKey,
+    pub process: Incarnation,
+    /// The record to store. The registrar decides its storage id, and adds the former storage.
+    pub record: NodeRecord,
+    /// Completed once the process is recorded. Dropped if it could not be recorded.
+    pub done: oneshot::Sender<()>,
+}
 
 /// A request to the registrar task.
 pub enum RegistrarRequest {
     /// Records a process as the node's lease holder.
-    Record {
-        /// The node that the process belongs to.
-        node: NodeKey,
-        /// The process to record.
-        process: Incarnation,
-        /// Service address of the process.
-        addr: String,
-        /// The lock that the process holds on its data directory.
-        lock: Option<DirectoryLock>,
-        /// Id of the storage that holds the process's regions. Empty if not reported.
-        storage: Arc<str>,
-        /// Boot id and device of the storage. Empty if not reported.
-        instance: String,
-        /// The storage's URL or path. Empty if not reported.
-        location: String,
-        /// Completed once the process is recorded. Dropped if it could not be recorded.
-        done: oneshot::Sender<()>,
-    },
+    Record(Box<PendingProcess>),
     /// Changes the storage id of a recorded process. The process keeps its regions.
     RenameStorage {
         /// The node whose storage id changes.
@@ -71,7 +64,8 @@ pub enum RegistrarRequest {
 impl RegistrarRequest {
     pub(crate) fn node(&self) -> Option<NodeKey> {
         match self {
-            RegistrarRequest::Record { node, .. } | RegistrarRequest::RaiseAbove { node, .. } => Some(*node),
+            RegistrarRequest::Record(pending) => Some(pending.node),
+            RegistrarRequest::RaiseAbove { node, .. } => Some(*node),
             RegistrarRequest::Ended { .. }
             | RegistrarRequest::RenameStorage { .. }
             | RegistrarRequest::Exempt { .. }

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use metasrv_core::exemption::{Admission, Members, admission};
-use metasrv_core::id::Role;
 use metasrv_store::schema::record;
 use metasrv_store::store::Change;
 use metasrv_store::store::fenced::{CommitError, Write};
@@ -68,10 +67,10 @@ impl Fencing {
                 storages.entry(storage.to_owned()).or_default().add(is_connected, fences, has_regions);
             }
         };
-        for node in self.nodes.iter().filter(|node| node.key().role == Role::Datanode) {
-            let is_connected = node.heartbeats.is_some_and(|heard| heard.has_stream());
-            add(&node.storage, is_connected, node.fences, node.regions.len() > node.without_data.len());
-            node.without_data.iter().for_each(|region| add(node.storage_of(*region), false, false, true));
+        for node in self.nodes.datanodes() {
+            let (fences, elsewhere) = (node.process.abilities().fences, node.regions.without_data());
+            add(node.storage.id(), node.liveness.has_stream(), fences, node.regions.len() > elsewhere.len());
+            elsewhere.iter().for_each(|region| add(node.storage_of(*region), false, false, true));
         }
         storages
     }
@@ -111,7 +110,8 @@ impl Fencing {
     /// Has the registrar exempt a storage if that is safe, and waits up to `timeout` for it.
     pub async fn request_exemption(&self, storage: &str, timeout: Duration) {
         let (done, ended) = oneshot::channel();
-        if self.registrar.try_send(RegistrarRequest::Exempt { storage: storage.to_owned(), done }).is_ok() {
+        let request = RegistrarRequest::Exempt { storage: storage.to_owned(), done };
+        if self.term.registrar.try_send(request).is_ok() {
             // The caller checks the result with `needs_exemption`.
             let _ = tokio::time::timeout(timeout, ended).await;
         }
@@ -120,7 +120,7 @@ impl Fencing {
     /// Has the registrar end a storage's exemption if that is safe.
     pub fn request_end_of_exemption(&self, storage: String) {
         // If the queue is full, the next check repeats the request.
-        drop(self.registrar.try_send(RegistrarRequest::EndExemption(storage)));
+        drop(self.term.registrar.try_send(RegistrarRequest::EndExemption(storage)));
     }
 
     pub(crate) async fn exempt(&self, storage: String) -> Result<(), CommitError> {
@@ -129,7 +129,7 @@ impl Fencing {
         }
         let mut result = Ok(());
         if self.needs_exemption(&storage) == Ok(true) {
-            tracing::info!(term = %self.leadership.term(), storage, "exempting a storage from fencing mode, because it does not fence");
+            tracing::info!(term = %self.term.number(), storage, "exempting a storage from fencing mode, because it does not fence");
             result = self.store_exemptions(|exempt| exempt.push(storage)).await;
         }
         self.end_change();
@@ -143,7 +143,7 @@ impl Fencing {
         let mut result = Ok(());
         *self.closing.write() = Some(storage.clone());
         if self.is_exempt(&storage) && self.members_of(&storage).may_end_exemption() {
-            tracing::info!(term = %self.leadership.term(), storage, "ending a storage's exemption from fencing mode");
+            tracing::info!(term = %self.term.number(), storage, "ending a storage's exemption from fencing mode");
             result = self.store_exemptions(|exempt| exempt.retain(|it| *it != storage)).await;
         }
         *self.closing.write() = None;
@@ -154,10 +154,9 @@ impl Fencing {
     async fn store_exemptions(&self, change: impl FnOnce(&mut Vec<String>)) -> Result<(), CommitError> {
         let mut stored = self.record.read().clone();
         change(&mut stored.exempt_storages);
-        let change =
-            Change::Put { key: self.writer.keys().fencing(), value: record::encode_fencing(&stored) };
+        let change = Change::Put { key: self.term.keys().fencing(), value: record::encode_fencing(&stored) };
         let revision =
-            self.writer.commit(vec![Write { change, expected_mod_revision: self.revision() }]).await?;
+            self.term.writer.commit(vec![Write { change, expected_mod_revision: self.revision() }]).await?;
         self.set_stored(Some(stored), revision);
         Ok(())
     }

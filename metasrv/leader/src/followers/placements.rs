@@ -41,7 +41,7 @@ impl Followers {
     /// # Errors
     /// [`CommitError`] if a transaction fails. Earlier transactions stay.
     pub async fn change_placements(&self, changes: &[PlacementChange]) -> Result<(), CommitError> {
-        for chunk in changes.chunks(self.writer.batch_size()) {
+        for chunk in changes.chunks(self.term.writer.batch_size()) {
             let _serial = self.placements.writing.lock().await;
             let is_current = |change: &&PlacementChange| {
                 self.placements.get(change.region).map_or(0, |known| known.revision)
@@ -67,7 +67,7 @@ impl Followers {
             self.select_plain_regions(selection, followers)?.into_iter().collect();
         let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
         let mut changed = 0;
-        for chunk in regions.chunks(self.writer.batch_size()) {
+        for chunk in regions.chunks(self.term.writer.batch_size()) {
             changed += match self.commit_followers(chunk, followers, &reason).await {
                 // Another writer changed a record. The table has its revision now.
                 Err(CommitError::Conflict { .. }) => self.commit_followers(chunk, followers, &reason).await?,
@@ -154,7 +154,7 @@ impl Followers {
             return Ok(());
         }
         let writes = changes.iter().map(|change| self.placement_write(change));
-        match self.writer.commit(writes.chain(self.writer.timeline_entry(events)).collect()).await {
+        match self.term.writer.commit(writes.chain(self.term.writer.timeline_entry(events)).collect()).await {
             Ok(revision) => {
                 changes.into_iter().for_each(|change| self.apply_placement(change, revision));
                 Ok(())
@@ -177,13 +177,13 @@ impl Followers {
 
     /// Returns the write that stores a change.
     pub(crate) fn placement_write(&self, PlacementChange { region, placement }: &PlacementChange) -> Write {
-        let key = self.writer.keys().placement(*region);
+        let key = self.term.keys().placement(*region);
         let node_ids: Vec<u64> = placement.nodes.iter().map(|node| node.0).collect();
         let change = if node_ids.is_empty() {
             Change::Delete { key }
         } else {
             let record =
-                PlacementRecord { node_ids, followers: placement.followers, term: self.leadership.term().0 };
+                PlacementRecord { node_ids, followers: placement.followers, term: self.term.number().0 };
             Change::Put { key, value: record::encode(&record) }
         };
         Write { change, expected_mod_revision: placement.revision }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use metasrv_base::format::{format_list, format_named, unknown_zones_warning};
-use metasrv_core::id::{ClusterId, NodeKey, Role};
+use metasrv_core::id::{ClusterId, NodeKey};
 use metasrv_core::placement::{is_allowed, serves};
 
 use super::Keyspaces;
@@ -29,11 +29,12 @@ impl Keyspaces {
         let mut storages: BTreeMap<Arc<str>, BTreeSet<u64>> = BTreeMap::new();
         let mut dedicated = DedicatedStorages::new(name);
         for entry in self.nodes.iter().filter(|entry| entry.key().cluster == cluster && !entry.is_dead()) {
-            let may_get =
-                entry.supports_ranges && serves(&entry.keyspaces, name) && is_allowed(zones, &entry.zone);
-            if may_get && !entry.storage.is_empty() {
-                storages.entry(Arc::clone(&entry.storage)).or_default().insert(entry.key().id.0);
-                dedicated.add_node(&entry.keyspaces, &entry.storage);
+            let may_get = entry.process.abilities().supports_ranges
+                && serves(entry.labels.keyspaces(), name)
+                && is_allowed(zones, entry.labels.zone());
+            if may_get && !entry.storage.id().is_empty() {
+                storages.entry(Arc::clone(entry.storage.id())).or_default().insert(entry.key().id.0);
+                dedicated.add_node(entry.labels.keyspaces(), entry.storage.id());
             }
         }
         let holders: BTreeSet<u64> = regions.iter().map(|(node, ..)| node.id.0).collect();
@@ -52,13 +53,10 @@ impl Keyspaces {
     }
 
     pub(super) fn zone_warning(&self, cluster: ClusterId, zones: &[String]) -> Option<String> {
-        let datanodes = self
-            .nodes
-            .iter()
-            .filter(|entry| entry.key().role == Role::Datanode && entry.key().cluster == cluster);
+        let datanodes = self.nodes.datanodes().filter(|entry| entry.key().cluster == cluster);
         unknown_zones_warning(
             zones,
-            datanodes.filter(|entry| !entry.has_left()).map(|entry| entry.zone.clone()),
+            datanodes.filter(|entry| !entry.has_left()).map(|entry| entry.labels.zone().to_owned()),
         )
     }
 }

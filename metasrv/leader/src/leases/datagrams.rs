@@ -5,6 +5,7 @@ use std::time::Duration;
 use metasrv_core::detector::SilenceClock;
 use metasrv_core::digest::Digest;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey};
+use metasrv_core::lane::Session;
 use metasrv_proto::udp_renewal::{Datagram, Kind};
 
 use super::Leases;
@@ -21,14 +22,19 @@ pub enum DatagramOutcome {
 }
 
 impl Leases {
+    /// Replaces the UDP session of a node's previous stream. Returns `None` if the node is unknown.
+    pub fn start_lane_session(&self, node: &NodeKey, session: Option<Session>) -> Option<()> {
+        self.nodes.get_mut(node).map(|mut entry| entry.liveness.start_session(session))
+    }
+
     /// Sets the interval at which the session with this id renews. `None` pauses the session.
     pub fn pace_lane_session(&self, node: &NodeKey, id: u64, interval: Option<Duration>) {
-        let (listening, now) = (self.nodes.silence_clock(), self.clock.now());
+        let (listening, now) = (self.nodes.silence_clock(), self.term.now());
         let Some(mut entry) = self.nodes.get_mut(node) else { return };
-        let Some(session) = entry.udp_session.as_mut().filter(|session| session.id == id) else { return };
+        let Some(session) = entry.liveness.session(id) else { return };
         session.interval = interval.unwrap_or_default();
         // Expect no datagram until the datanode has resumed at the new interval.
-        entry.heartbeats.iter_mut().for_each(|heartbeats| heartbeats.renewed(None, &listening, now));
+        entry.liveness.record_datagram(None, &listening, now);
     }
 
     /// Renews leases for a UDP renewal whose checksum has been verified.
@@ -39,7 +45,7 @@ impl Leases {
         let declined = Datagram { kind: Kind::Answer, lease_ms: 0, ..*request };
         let node = NodeKey::datanode(ClusterId(request.cluster), NodeId(request.node));
         let Some(mut entry) = self.nodes.get_mut(&node) else { return DatagramOutcome::Answer(declined) };
-        let Some(session) = entry.udp_session.as_mut().filter(|session| session.id == request.session) else {
+        let Some(session) = entry.liveness.session(request.session) else {
             return DatagramOutcome::Answer(declined);
         };
         if !session.accepts(request.sequence) {
@@ -50,18 +56,17 @@ impl Leases {
             return DatagramOutcome::Paused;
         }
         let granted_at = self.grant_time(&entry, session.process);
-        let now = granted_at.unwrap_or_else(|| self.clock.now());
-        if let Some(heartbeats) = &mut entry.heartbeats {
-            heartbeats.renewed((request.kind == Kind::Renewal).then_some(session.interval), listening, now);
-        }
+        let now = granted_at.unwrap_or_else(|| self.term.now());
+        let next = (request.kind == Kind::Renewal).then_some(session.interval);
+        entry.liveness.record_datagram(next, listening, now);
         let stated = Digest { sum: request.digest, count: request.count };
-        if granted_at.is_none() || !entry.regions.grant_steady(session.process, stated, now) {
+        if granted_at.is_none() || !entry.regions.grant_steady(&self.key, session.process, stated, now) {
             return DatagramOutcome::Answer(declined);
         }
         if stated.count > 0 {
-            entry.holder.granted(now);
+            entry.process.record_grant(&self.key, now);
         }
-        let lease_ms = u64::try_from(self.leadership.lease_lengths().granted().as_millis()).unwrap_or(0);
+        let lease_ms = u64::try_from(self.term.leadership.lease_lengths().granted().as_millis()).unwrap_or(0);
         DatagramOutcome::Answer(Datagram { revision: entry.regions.revision(), lease_ms, ..declined })
     }
 }

@@ -26,7 +26,7 @@ impl Leases {
         let Some(entry) = self.nodes.get(node) else { return BootTime::MAX };
         let refuses = opens && self.fencing.is_storage_fenced(&entry) && !entry.storage_of(region).is_empty();
         let evidence = Evidence { storage_refuses: refuses, ..self.release_evidence(&entry, region) };
-        match release(entry.holder.current(), region, epoch, &evidence, now) {
+        match release(entry.process.current(), region, epoch, &evidence, now) {
             Release::Allowed { .. } => BootTime::ZERO,
             Release::NotBefore { at, .. } => at,
         }
@@ -36,10 +36,10 @@ impl Leases {
     pub fn release_evidence(&self, node: &Node, region: RegionId) -> Evidence {
         Evidence {
             last_grant: last_grant(node, region),
-            grant_wait: self.leadership.lease_lengths().grant_wait(),
-            old_leases_expired_at: self.leadership.old_leases_expired_at(),
-            certificate: node.exit_proof.as_deref().copied(),
-            stopped: node.given_up(region),
+            grant_wait: self.term.leadership.lease_lengths().grant_wait(),
+            old_leases_expired_at: self.term.leadership.old_leases_expired_at(),
+            certificate: node.process.exit_proof(),
+            stopped: node.regions.given_up(region),
             fenced: None,
             storage_refuses: false,
         }
@@ -48,7 +48,7 @@ impl Leases {
     /// Returns whether a region may move while its source node is still writing. This requires that fencing
     /// is on and that the target uses the storage that holds the region's data.
     pub fn can_move_by_fencing(&self, from: &NodeKey, to: &NodeKey, region: RegionId) -> bool {
-        let storage = self.nodes.get(to).map(|entry| Arc::clone(&entry.storage)).unwrap_or_default();
+        let storage = self.nodes.get(to).map(|entry| Arc::clone(entry.storage.id())).unwrap_or_default();
         self.fencing.allows_writes_past_lease(&storage)
             && !storage.is_empty()
             && self.nodes.get(from).is_some_and(|entry| *entry.storage_of(region) == *storage)
@@ -62,11 +62,11 @@ impl Leases {
 /// recorded. A region that failed to open under its current epoch was last granted before the failure was
 /// reported.
 pub fn last_grant(node: &Node, region: RegionId) -> Option<BootTime> {
-    if node.lacks_data_of(region) {
+    if node.regions.lacks_data_of(region) {
         return None;
     }
-    if let Some(failure) = node.failure(region) {
+    if let Some(failure) = node.regions.failure(region) {
         return Some(failure.since);
     }
-    node.regions.granted_at(&region).or_else(|| node.holder.last_grant())
+    node.regions.granted_at(&region).or_else(|| node.process.holder().last_grant())
 }

@@ -3,7 +3,7 @@
 //! regions.
 
 use metasrv_core::health_verdict::{Contact, LeaseStatus, OPEN_TIMEOUT, Writer, WriterCounts};
-use metasrv_core::id::RegionId;
+use metasrv_core::id::{NodeKey, RegionId};
 use metasrv_core::time::BootTime;
 
 use super::Leases;
@@ -20,9 +20,30 @@ impl Leases {
         )
     }
 
+    /// Counts the regions of all datanodes by writer status, and returns the number of steps taken. Calls `found` with one
+    /// region without a writer of each datanode that has any. No closure may look up a node.
+    pub fn count_writers(
+        &self,
+        census: &mut WriterCounts,
+        restarts: impl Fn(&NodeKey) -> bool,
+        is_failing_over: impl Fn(RegionId) -> bool,
+        mut found: impl FnMut(NodeKey, RegionId),
+        now: BootTime,
+    ) -> usize {
+        let mut steps = 0_usize;
+        for mut entry in self.nodes.iter_mut() {
+            let key = *entry.key();
+            entry.regions.prune_failovers(&is_failing_over);
+            let (missing, examined) = self.count_writers_of(&mut entry, restarts(&key), census, now);
+            missing.into_iter().for_each(|region| found(key, region));
+            steps = steps.saturating_add(examined).saturating_add(1);
+        }
+        steps
+    }
+
     /// Adds a datanode's regions to the counts by writer status. Returns one region that has no writer, if
     /// any, and the number of regions that were examined individually.
-    pub fn count_writers(
+    fn count_writers_of(
         &self,
         node: &mut Node,
         restarts: bool,
@@ -33,7 +54,7 @@ impl Leases {
         if contact != Contact::Heard {
             let writer = Writer::classify(contact, may_write, LeaseStatus::Unleased);
             census.count(writer, node.regions.len(), restarts);
-            node.in_transition_since = None;
+            node.regions.record_transition(None, now);
             return (node.regions.keys().next().copied().filter(|_| writer.is_missing()), 0);
         }
         let apart = self.nodes.regions_outside_bulk_renewal(node, now);
@@ -45,8 +66,9 @@ impl Leases {
         let waits = |id: &RegionId| {
             node.regions.contains_key(id) && is_in_transition(self.lease_status(node, *id, now))
         };
-        let still = node.in_transition_since.filter(|(region, _)| waits(region));
-        node.in_transition_since = still.or_else(|| Some((apart.iter().copied().find(waits)?, now)));
+        let known = node.regions.in_transition().map(|(region, _)| region);
+        let waiting = known.into_iter().chain(apart.iter().copied()).find(waits);
+        node.regions.record_transition(waiting, now);
         let mut missing = None;
         for region in &apart {
             let writer = Writer::classify(
@@ -57,7 +79,7 @@ impl Leases {
             let writer = with_doubt(node, *region, writer);
             census.count(writer, 1, false);
             // A quarantine is reported in any case, so prefer a region with another fault.
-            if writer.is_missing() && missing.is_none_or(|known| node.is_quarantined(known)) {
+            if writer.is_missing() && missing.is_none_or(|known| node.regions.is_quarantined(known)) {
                 missing = Some(*region);
             }
         }
@@ -66,14 +88,14 @@ impl Leases {
             .chain(node.regions.keys().copied())
             .next()
             .filter(|_| in_doubt > 0);
-        (missing.filter(|id| !node.is_quarantined(*id)).or(doubted).or(missing), apart.len())
+        (missing.filter(|id| !node.regions.is_quarantined(*id)).or(doubted).or(missing), apart.len())
     }
 
     fn may_write(&self, node: &Node, now: BootTime) -> bool {
-        self.fencing.is_relied_on_for(&node.storage)
-            || match node.holder.last_grant() {
-                Some(at) => self.leadership.lease_lengths().lasts(at, now),
-                None => now < self.leadership.old_leases_expired_at() && !self.is_on_hold(node, now),
+        self.fencing.is_relied_on_for(node.storage.id())
+            || match node.process.holder().last_grant() {
+                Some(at) => self.term.leadership.lease_lengths().lasts(at, now),
+                None => now < self.term.leadership.old_leases_expired_at() && !self.is_on_hold(node, now),
             }
     }
 
@@ -82,8 +104,8 @@ impl Leases {
             node.regions.get(&region).is_some_and(|route| route.awaits_recovery())
                 && self.recovery.status().held.contains_key(&region)
         };
-        if node.lacks_data_of(region)
-            || node.failure(region).is_some()
+        if node.regions.lacks_data_of(region)
+            || node.regions.failure(region).is_some()
             || is_held()
             || self.is_on_hold(node, now)
         {
@@ -92,9 +114,9 @@ impl Leases {
             LeaseStatus::Moving
         } else if self.nodes.is_leased(node, region, now) {
             LeaseStatus::Leased
-        } else if node.taken_over.contains_key(&region) {
+        } else if node.regions.taken_over().contains_key(&region) {
             LeaseStatus::Down
-        } else if node.watched.contains_key(&region) {
+        } else if node.regions.watched().contains_key(&region) {
             LeaseStatus::Moving
         } else {
             LeaseStatus::Unleased
@@ -115,7 +137,7 @@ fn with_doubt(node: &Node, region: RegionId, writer: Writer) -> Writer {
 /// Returns the state of a region with a lease. A sidecar is confirmed only while a call of its application succeeds, or a
 /// restart would hide a lasting fault for some seconds.
 fn leased_writer(node: &Node) -> Writer {
-    if node.write_health.vitals.calls().is_none_or(|calls| calls.succeed()) {
+    if node.health.vitals().calls().is_none_or(|calls| calls.succeed()) {
         Writer::Confirmed
     } else {
         Writer::Opening
@@ -128,6 +150,6 @@ fn is_in_transition(standing: LeaseStatus) -> bool {
 
 /// Returns `Down` for a region that has been opening or moving for too long, and the given status otherwise.
 fn down_if_overdue(node: &Node, standing: LeaseStatus, now: BootTime) -> LeaseStatus {
-    let is_late = node.in_transition_since.is_some_and(|(_, since)| now.since(since) >= OPEN_TIMEOUT);
+    let is_late = node.regions.in_transition().is_some_and(|(_, since)| now.since(since) >= OPEN_TIMEOUT);
     if is_late && is_in_transition(standing) { LeaseStatus::Down } else { standing }
 }

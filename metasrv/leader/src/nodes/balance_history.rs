@@ -11,15 +11,13 @@ use super::sparse::Empty;
 /// Number of departed regions that are kept for one datanode. 10,000 datanodes need at most 20 MB for them.
 const MAX_FORMER_REGIONS: usize = 256;
 
-/// A datanode's starts and losses, and the regions that left it.
+/// Records a datanode's starts and losses, and the regions that left it.
 #[derive(Default)]
 pub struct BalanceHistory {
-    /// The datanode's latest start and recent losses.
-    pub uptime: Uptime,
-    /// When the datanode's first process was recorded. `None` if that was before this term.
-    pub joined_at: Option<BootTime>,
+    uptime: Uptime,
+    joined_at: Option<BootTime>,
     /// A new process before this time is an announced restart, and not a loss.
-    pub restart_announced_until: BootTime,
+    restart_announced_until: BootTime,
     /// The regions that left the datanode most recently, oldest first.
     former_regions: VecDeque<RegionId>,
 }
@@ -34,8 +32,28 @@ impl Empty for BalanceHistory {
 }
 
 impl BalanceHistory {
+    readers! {
+        /// The datanode's latest start and recent losses.
+        uptime: &Uptime,
+        /// When the datanode's first process was recorded. `None` if that was before this term.
+        joined_at: Option<BootTime>,
+    }
+
+    pub(super) fn record_loss(&mut self, now: BootTime) {
+        self.uptime.record_loss(now);
+    }
+
+    pub(super) fn record_return(&mut self, now: BootTime) {
+        self.uptime.record_start(now);
+    }
+
+    pub(super) fn announce_restart(&mut self, until: BootTime) {
+        self.restart_announced_until = until;
+    }
+
     /// Records a new process. `follows_exit` is true if an earlier process ended without an orderly stop.
-    pub(crate) fn record_process(&mut self, follows_exit: bool, now: BootTime) {
+    pub(super) fn record_process(&mut self, is_first: bool, follows_exit: bool, now: BootTime) {
+        self.joined_at = is_first.then_some(now).or(self.joined_at);
         if follows_exit && now >= self.restart_announced_until {
             self.uptime.record_loss(now);
         }

@@ -7,12 +7,13 @@ use metasrv_core::incarnation::Presence;
 use metasrv_core::time::BootTime;
 
 use super::NodeTable;
-use super::node::{Node, ProbeState};
+use super::node::Node;
+use super::port::ProbeState;
 
 impl NodeTable {
     pub(crate) fn presence(&self, node: &Node, now: BootTime) -> Presence {
         let listening = self.silence_clock();
-        match node.heartbeats {
+        match node.liveness.heartbeats() {
             Some(heard) if heard.has_stream() && self.health(node, &listening, now) == Health::Alive => {
                 Presence::Serves
             }
@@ -24,12 +25,11 @@ impl NodeTable {
 
     /// Returns the connection status of a datanode's recorded process.
     pub fn contact(&self, node: &Node, now: BootTime) -> Contact {
-        let is_lost = || matches!(self.health(node, &self.silence_clock(), now), Health::Lost { .. });
-        if node.is_dead() || matches!(node.port, ProbeState::Refusing(_)) {
+        if node.is_dead() || matches!(node.liveness.port(), ProbeState::Refusing(_)) {
             Contact::Ended
-        } else if node.heartbeats.is_some_and(|heard| heard.has_stream()) && self.is_alive(node, now) {
+        } else if node.liveness.has_stream() && self.is_alive(node, now) {
             Contact::Heard
-        } else if node.seen_in_term || is_lost() {
+        } else if node.liveness.is_seen() || self.is_down(node, now) {
             Contact::Silent
         } else {
             Contact::Awaited
@@ -49,7 +49,7 @@ impl NodeTable {
     /// no valid bulk renewal covers them.
     pub fn regions_outside_bulk_renewal(&self, node: &Node, now: BootTime) -> Vec<RegionId> {
         match node.regions.granted_together() {
-            Some((at, apart)) if self.leadership.lease_lengths().lasts(at, now) => apart
+            Some((at, apart)) if self.term.leadership.lease_lengths().lasts(at, now) => apart
                 .union(node.regions.withheld())
                 .copied()
                 .filter(|id| node.regions.contains_key(id))
@@ -68,6 +68,6 @@ impl NodeTable {
     pub fn is_leased(&self, node: &Node, region: RegionId, now: BootTime) -> bool {
         node.regions
             .granted_at(&region)
-            .is_some_and(|granted| self.leadership.lease_lengths().lasts(granted, now))
+            .is_some_and(|granted| self.term.leadership.lease_lengths().lasts(granted, now))
     }
 }

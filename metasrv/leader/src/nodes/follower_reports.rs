@@ -25,22 +25,18 @@ pub struct FollowerReport {
     pub error: Box<str>,
 }
 
-/// The followers of one datanode process.
+/// Tracks the followers of one datanode process.
 #[derive(Default)]
 pub struct FollowerReports {
-    pub(crate) process: Option<Incarnation>,
-    /// The reports, by region.
-    pub copies: BTreeMap<RegionId, FollowerReport>,
+    process: Option<Incarnation>,
+    copies: BTreeMap<RegionId, FollowerReport>,
     digest: u64,
-    /// Whether the reports do not match the datanode's digest, so that its complete list is needed.
-    pub needs_list: bool,
-    /// The highest lag of the datanode's followers.
-    pub max_lag_ms: u64,
-    /// A number that changes whenever the reports do.
-    pub version: u64,
+    needs_list: bool,
+    max_lag_ms: u64,
+    version: u64,
     /// The copies that the process was given at its start, and that are not ready yet. `None` until the process
     /// asks whether it has warmed up.
-    pub(crate) awaited: Option<Vec<RegionId>>,
+    awaited: Option<Vec<RegionId>>,
 }
 
 impl Empty for FollowerReports {
@@ -56,6 +52,39 @@ impl Empty for FollowerReports {
 }
 
 impl FollowerReports {
+    readers! {
+        /// The reports, by region.
+        copies: &BTreeMap<RegionId, FollowerReport>,
+        /// Whether the reports do not match the datanode's digest, so that its complete list is needed.
+        needs_list: bool,
+        /// The highest lag of the datanode's followers.
+        max_lag_ms: u64,
+        /// A number that changes whenever the reports do.
+        version: u64,
+        /// The process that has sent the reports.
+        process: Option<Incarnation>,
+    }
+
+    /// Returns whether `process` has asked before whether it has warmed up.
+    pub(crate) fn is_warming_up(&self, process: Incarnation) -> bool {
+        self.process == Some(process) && self.awaited.is_some()
+    }
+
+    /// Returns whether the copies that the process was `assigned` at its start are ready. A copy stops to count once
+    /// it is not `is_listed`, and does not count while it `is_excused`.
+    pub(crate) fn check_warm_up(
+        &mut self,
+        assigned: Option<Vec<RegionId>>,
+        is_listed: impl Fn(RegionId) -> bool,
+        is_excused: impl Fn(&RegionId) -> bool,
+    ) -> bool {
+        let mut awaited = assigned.or(self.awaited.take()).unwrap_or_default();
+        awaited.retain(|id| matches!(self.state(*id), None | Some(FollowerState::Loading)) && is_listed(*id));
+        let is_ready = awaited.iter().all(is_excused);
+        self.awaited = Some(if is_ready { Vec::new() } else { awaited });
+        is_ready
+    }
+
     /// Applies a complete or incremental set of `process`, and verifies the result against its digest.
     pub(crate) fn apply(&mut self, process: Incarnation, set: &FollowerSet) {
         let is_new = self.process.replace(process) != Some(process);

@@ -5,11 +5,9 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use metasrv_base::wire;
 use metasrv_core::health_verdict::Contact;
 use metasrv_core::id::{NodeKey, RegionId, Role};
 use metasrv_core::keyspace::BOUND_BYTES;
@@ -51,7 +49,7 @@ impl NodeTable {
     /// Returns the current load of a region. Returns `None` if its datanode is silent, or if the region
     /// belongs to no keyspace and is not among the datanode's busiest.
     pub fn request_rates(&self, node: &Node, region: RegionId, now: BootTime) -> Option<RequestRates> {
-        let rates = current_rates(node, region)?;
+        let rates = node.load.rates(region, &node.regions)?;
         (self.contact(node, now) == Contact::Heard).then_some(rates)
     }
 
@@ -70,17 +68,17 @@ impl NodeTable {
         let mut found = BTreeMap::new();
         for key in keys.into_iter().filter(|key| key.role == Role::Datanode && is_selected(key)) {
             let Some(node) = self.nodes.get(&key) else { continue };
-            if node.busiest.is_empty() || self.contact(&node, self.clock.now()) != Contact::Heard {
+            if node.load.busiest().is_empty() || self.contact(&node, self.term.now()) != Contact::Heard {
                 continue;
             }
-            let mut candidates: BTreeSet<RegionId> = node.busiest.iter().map(|(id, _)| id).collect();
+            let mut candidates: BTreeSet<RegionId> = node.load.busiest().iter().map(|(id, _)| id).collect();
             if keyspace.is_some() {
-                candidates.extend(node.loads.active_regions());
+                candidates.extend(node.load.by_region().active_regions());
             }
             for region in candidates {
                 let Some(route) = node.regions.get(&region) else { continue };
                 let own_keyspace = route.range().map(|range| range.keyspace_id());
-                let rates = current_rates(&node, region).unwrap_or_default();
+                let rates = node.load.rates(region, &node.regions).unwrap_or_default();
                 if rates.total() == 0 || (keyspace.is_some() && keyspace != own_keyspace) {
                     continue;
                 }
@@ -114,9 +112,9 @@ impl NodeTable {
         region: RegionId,
     ) -> Option<SampledKey> {
         // An older datanode would ignore `hot_key_only`, and search its storage for a split key.
-        let cache = self.nodes.get(node).and_then(|entry| entry.hot_keys.as_ref().map(Arc::clone))?;
+        let cache = self.nodes.get(node).and_then(|entry| entry.load.hot_keys().clone())?;
         let mut cache = cache.lock().await;
-        if let Lookup::Done(key) = cache.lookup(region, self.clock.now()) {
+        if let Lookup::Done(key) = cache.lookup(region, self.term.now()) {
             return key;
         }
         if mailbox.pushers().queued(node)? >= MAX_QUEUED_MESSAGES {
@@ -124,26 +122,18 @@ impl NodeTable {
         }
         let query = FindBound { region_id: region.0, by_bytes: false, hot_key_only: true };
         let action = Some(instruction::Action::FindBound(query));
-        let instruction = Instruction { term: self.leadership.term().0, action, ..Instruction::default() };
+        let instruction = Instruction { term: self.term.number().0, action, ..Instruction::default() };
         let message = mailbox.new_message(node, "find_hot_key", Payload::Instruction(instruction));
-        let header = wire::response_header(node, self.leadership.term(), self.leadership.installation());
+        let header = self.term.leadership.header(node);
         let reply = mailbox.send(node, header, message, QUERY_TIMEOUT).await;
         let Ok(Some(Payload::InstructionReply(reply))) = reply.map(|message| message.payload) else {
-            cache.record_failure(self.clock.now());
+            cache.record_failure(self.term.now());
             return None;
         };
         let key = reply.outcomes.into_iter().next().and_then(|outcome| outcome.hot_key).map(clamp_key);
-        cache.record_reply(region, key.clone(), self.clock.now());
+        cache.record_reply(region, key.clone(), self.term.now());
         key
     }
-}
-
-fn current_rates(node: &Node, region: RegionId) -> Option<RequestRates> {
-    node.busiest.get(region).or_else(|| {
-        node.regions.get(&region)?.range()?;
-        // Older datanodes do not report at once that a small load has ended.
-        Some(if node.throughput.is_idle() { RequestRates::default() } else { node.loads.get(region).rates() })
-    })
 }
 
 /// Limits the length and the percentage in a datanode's reply.

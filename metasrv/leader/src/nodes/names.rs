@@ -5,9 +5,10 @@
 use std::collections::BTreeSet;
 
 use metasrv_base::format::{unknown_id, unknown_name};
-use metasrv_core::id::{ClusterId, NodeKey, RegionId, Role};
+use metasrv_core::id::{ClusterId, Epoch, NodeKey, RegionId, Role};
 
 use super::NodeTable;
+use crate::channels::ControlError;
 
 /// Maximum number of regions whose ids a message lists. Collecting more would delay the control loop.
 const MAX_LISTED_REGIONS: usize = 20;
@@ -24,6 +25,11 @@ impl NodeTable {
         let mut ids = Vec::new();
         self.nodes.iter().for_each(|entry| ids.extend(entry.regions.iter().map(|(id, _)| id.0)));
         unknown_id("region", region.0, ids)
+    }
+
+    /// Like [`NodeTable::route_of`], but fails with that message.
+    pub fn require_route(&self, region: RegionId) -> Result<(NodeKey, Epoch), ControlError> {
+        self.route_of(region).ok_or_else(|| ControlError::NotFound(self.region_not_found(region)))
     }
 
     /// Returns the message for an unknown datanode, with the datanodes of the same cluster.

@@ -2,13 +2,15 @@
 
 use std::sync::atomic::Ordering;
 
-use metasrv_core::id::{Incarnation, NodeKey};
+use metasrv_core::id::Incarnation;
 use metasrv_core::impairment::{Calls, Service};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::WriteHealth;
 
 use super::NodeTable;
-use super::write_health::{NodeHealth, Standing};
+use super::locked::LockedNode;
+use super::node::Node;
+use super::write_health::Standing;
 
 /// The part of a heartbeat response that depends on the write health.
 #[derive(Clone, Copy, Default, Debug)]
@@ -38,45 +40,46 @@ impl NodeTable {
     /// Records the write health in a heartbeat.
     pub fn record_write_health(
         &self,
-        node: &NodeKey,
+        node: &mut LockedNode<'_>,
         process: Incarnation,
         report: Option<&WriteHealth>,
         now: BootTime,
     ) -> HealthReply {
-        let Some(mut entry) = self.nodes.get_mut(node) else { return HealthReply::default() };
-        let has_state =
-            entry.write_health.vitals.checks().is_some() || entry.write_health.has_troubled_regions();
-        if entry.holder.current() != Some(process) || (report.is_none() && !has_state) {
+        let entry = node.open().1;
+        let has_state = entry.health.vitals().checks().is_some() || entry.health.has_troubled_regions();
+        if !entry.process.is(process) || (report.is_none() && !has_state) {
             return HealthReply::default();
         }
         let regions = entry.regions.len();
-        let health = &mut *entry.write_health;
+        let health = &mut *entry.health;
         health.record(report.unwrap_or(&WriteHealth::default()), regions, now);
-        if health.vitals.is_failing() || health.has_troubled_regions() {
+        if health.vitals().is_failing() || health.has_troubled_regions() {
             self.request_health_review();
         }
         let is_unsettled = |calls: Calls| calls.wants_trial || calls.keep_failing();
-        if (health.needs_keyspace && health.standing != Some(Standing::Good))
-            || health.vitals.calls().is_some_and(is_unsettled)
+        if (health.needs_keyspace() && health.standing() != Some(&Standing::Good))
+            || health.vitals().calls().is_some_and(is_unsettled)
         {
             self.application_review.store(true, Ordering::Relaxed);
         }
         let is_readiness_withdrawn =
-            matches!(health.standing, Some(Standing::FailsAlone | Standing::LacksKeyspace(_)));
-        HealthReply { checks_wanted: health.checks_wanted, is_readiness_withdrawn }
+            matches!(health.standing(), Some(Standing::FailsAlone | Standing::LacksKeyspace(_)));
+        HealthReply { checks_wanted: health.checks_wanted(), is_readiness_withdrawn }
     }
 
     /// Returns the reason why a new process must not report itself as ready. Empty if it can serve.
-    pub fn readiness_obstacle(&self, node: &NodeKey, process: Incarnation) -> String {
-        let Some(entry) = self.nodes.get(node).filter(|entry| entry.holder.current() == Some(process)) else {
+    pub fn readiness_obstacle(&self, node: Option<&Node>, process: Incarnation) -> String {
+        let Some(entry) = node.filter(|entry| entry.process.is(process)) else {
             return "the leader has not admitted this process yet".to_owned();
         };
-        let NodeHealth { vitals, standing, needs_keyspace, .. } = &*entry.write_health;
+        let vitals = entry.health.vitals();
         let calls = vitals.calls().unwrap_or_default();
-        match standing {
+        match entry.health.standing() {
             Some(Standing::LacksKeyspace(why)) => return why.clone(),
             _ if calls.run.failed => return entry.describe_problems(),
-            None if *needs_keyspace => return "the leader has not looked for its keyspace yet".to_owned(),
+            None if entry.health.needs_keyspace() => {
+                return "the leader has not looked for its keyspace yet".to_owned();
+            }
             Some(Standing::OnTrial | Standing::FailsAlone) if !calls.succeed() => {
                 return "it waits for a call of the application to succeed".to_owned();
             }

@@ -17,6 +17,10 @@ impl<K: 'static> Empty for BTreeSet<K> {
     const EMPTY: &'static Self = &BTreeSet::new();
 }
 
+impl Empty for String {
+    const EMPTY: &'static String = &String::new();
+}
+
 impl<T: 'static> Empty for Vec<T> {
     const EMPTY: &'static Self = &Vec::new();
 }

@@ -1,29 +1,69 @@
-//! What the leader remembers of a node's stored lease record.
+//! The schedule of a node's lease record. A large fleet rewrites unchanged records less often.
 
-use metasrv_core::id::NodeKey;
+use std::time::Duration;
 
-/// The content of a node's stored lease record, as far as it decides the next write.
-#[derive(Clone, Copy, Default)]
-pub struct StoredLease {
-    /// Hash of the record without its term and its time.
-    pub(super) hash: u32,
+use metasrv_core::id::{NodeKey, Term};
+use metasrv_core::time::BootTime;
+
+/// Decides when a node's lease record is written next.
+#[derive(Default)]
+pub(super) struct StoredLease {
+    due_at: BootTime,
+    /// Term in which the record was last queued, possibly by an earlier leader.
+    term: Term,
+    /// Hash of the queued record without its term and its time.
+    hash: u32,
     /// Number of due writes that may still be skipped.
-    pub(super) skips_left: u8,
+    skips_left: u8,
     /// The factor from which `skips_left` was computed. 0 before the first write.
     slowdown: u8,
 }
 
 impl StoredLease {
-    /// Returns a state whose skips depend on the node's id, so that the writes of a fleet do not all pause together.
-    pub(super) fn spread(key: &NodeKey, hash: u32, slowdown: u8) -> StoredLease {
-        StoredLease { hash, skips_left: (key.id.0 % u64::from(slowdown)) as u8, slowdown }
+    pub fn inherited(term: Term) -> StoredLease {
+        StoredLease { term, ..StoredLease::default() }
     }
 
-    /// Returns the state after a write. A changed factor spreads the nodes again.
-    pub(super) fn after(self, key: &NodeKey, hash: u32, slowdown: u8) -> StoredLease {
-        if self.slowdown != 0 && self.slowdown != slowdown {
-            return StoredLease::spread(key, hash, slowdown);
-        }
-        StoredLease { hash, skips_left: slowdown - 1, slowdown }
+    pub fn term(&self) -> Term {
+        self.term
     }
+
+    pub fn is_due(&self, now: BootTime) -> bool {
+        now >= self.due_at
+    }
+
+    /// Makes the next heartbeat write the record if it has changed.
+    pub fn expedite(&mut self) {
+        self.due_at = BootTime::ZERO;
+    }
+
+    /// Schedules the first write of an inherited record within `period`. Thousands of nodes reconnect to a new leader
+    /// within a second, and must not all write at once.
+    pub fn stagger(&mut self, key: &NodeKey, (hash, slowdown): (u32, u8), period: Duration, now: BootTime) {
+        // Fibonacci hashing (Knuth, 6.4) maps consecutive node ids to offsets that are far apart.
+        let offset = u32::try_from(key.id.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32).unwrap_or(u32::MAX);
+        self.due_at = now + period.mul_f64(f64::from(offset) / f64::from(u32::MAX));
+        (self.hash, self.skips_left, self.slowdown) = (hash, spread_skips(key, slowdown), slowdown);
+    }
+
+    /// Postpones a due write of an unchanged record until `next`, if a skip is left. Returns whether it did.
+    pub fn skip(&mut self, hash: u32, next: BootTime) -> bool {
+        let may_skip = self.skips_left > 0 && self.hash == hash;
+        if may_skip {
+            (self.skips_left, self.due_at) = (self.skips_left - 1, next);
+        }
+        may_skip
+    }
+
+    /// Records that the record was queued. A changed factor spreads the nodes again.
+    pub fn record_write(&mut self, key: &NodeKey, (hash, slowdown): (u32, u8), term: Term, next: BootTime) {
+        let has_changed = self.slowdown != 0 && self.slowdown != slowdown;
+        let skips_left = if has_changed { spread_skips(key, slowdown) } else { slowdown - 1 };
+        *self = StoredLease { due_at: next, term, hash, skips_left, slowdown };
+    }
+}
+
+/// Returns a number of skips that depends on the node's id, so that the writes of a fleet do not all pause together.
+fn spread_skips(key: &NodeKey, slowdown: u8) -> u8 {
+    (key.id.0 % u64::from(slowdown)) as u8
 }

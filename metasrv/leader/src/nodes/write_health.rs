@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use metasrv_core::id::{Incarnation, RegionId};
-use metasrv_core::impairment::{Calls, Run, Vitals};
+use metasrv_core::impairment::{Calls, PortSurvey, Run, Vitals};
 use metasrv_core::node_regions::NodeRegions;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{RequestFailures, StorageChecks, WriteHealth};
@@ -75,37 +75,39 @@ pub enum Standing {
     LacksKeyspace(String),
 }
 
-/// The evidence of whether one datanode can serve.
+/// Collects the evidence of whether one datanode can serve.
 #[derive(Default)]
 pub struct NodeHealth {
-    /// The datanode's storage checks, port probes and requests.
-    pub vitals: Vitals,
-    /// The error of the latest storage check, or of a sidecar's latest call. Empty if it passed.
-    pub check_error: String,
-    /// The regions with stuck writes.
-    pub stuck: TroubledRegions,
-    /// The regions whose requests fail.
-    pub failing: TroubledRegions,
-    /// The latest error of the first of `failing`.
-    pub request_error: String,
+    vitals: Vitals,
+    check_error: String,
+    stuck: TroubledRegions,
+    failing: TroubledRegions,
+    request_error: String,
     /// The reason why the latest probe rejected the port's certificate. Empty if it did not.
-    pub certificate_error: String,
+    certificate_error: String,
     /// Whether the port of this process has completed an HTTP/2 or TLS handshake. No other reply counts from then on.
-    pub has_verified_port: bool,
-    /// Whether heartbeat responses request current storage checks.
-    pub checks_wanted: bool,
-    /// When the datanode's port is probed next.
-    pub next_probe_at: BootTime,
-    /// When the stream of a recorded process last closed while its heartbeats were on time.
-    pub disconnected_at: BootTime,
-    /// The process whose loss the quarantine has counted. Cleared if that process returns.
-    pub counted_death: Option<Incarnation>,
-    /// The regions whose calls were running when the process exited, sorted. `None` if they were not reported.
-    pub crash_suspects: Option<Vec<RegionId>>,
-    /// Whether the process cannot serve without the keyspace that it names.
-    pub needs_keyspace: bool,
-    /// The judgement of an application's process. `None` until the control loop has made one.
-    pub standing: Option<Standing>,
+    has_verified_port: bool,
+    checks_wanted: bool,
+    next_probe_at: BootTime,
+    disconnected_at: BootTime,
+    counted_death: Option<Incarnation>,
+    crash_suspects: Option<Vec<RegionId>>,
+    needs_keyspace: bool,
+    standing: Option<Standing>,
+}
+
+/// The result of a routine probe of a serving datanode's port.
+pub struct PortCheck {
+    /// When the probe began.
+    pub began: BootTime,
+    /// Whether the process has responded. `None` if the port accepted no connection.
+    pub has_responded: Option<bool>,
+    /// Whether the port has completed a TLS handshake with a valid certificate, or answered in HTTP/2.
+    pub is_verified: bool,
+    /// Whether only such an answer counts, because the port has TLS.
+    pub expects_tls: bool,
+    /// The reason why the port's certificate is invalid.
+    pub tls_error: Option<String>,
 }
 
 impl Empty for NodeHealth {
@@ -128,8 +130,95 @@ impl Empty for NodeHealth {
 }
 
 impl NodeHealth {
+    readers! {
+        /// The datanode's storage checks, port probes and requests.
+        vitals: &Vitals,
+        /// The error of the latest storage check, or of a sidecar's latest call. Empty if it passed.
+        check_error: &str,
+        /// The regions with stuck writes.
+        stuck: &TroubledRegions,
+        /// The regions whose requests fail.
+        failing: &TroubledRegions,
+        /// The latest error of the first of those regions.
+        request_error: &str,
+        /// The reason why the latest probe rejected the port's certificate. Empty if it did not.
+        certificate_error: &str,
+        /// Whether heartbeat responses request current storage checks.
+        checks_wanted: bool,
+        /// When the datanode's port is probed next.
+        next_probe_at: BootTime,
+        /// Whether the process cannot serve without the keyspace that it names.
+        needs_keyspace: bool,
+        /// The process whose loss the quarantine has counted, unless that process has returned.
+        counted_death: Option<Incarnation>,
+    }
+
+    /// Returns the judgement of an application's process. `None` until the control loop has made one.
+    pub fn standing(&self) -> Option<&Standing> {
+        self.standing.as_ref()
+    }
+
+    /// Returns when the stream of a recorded process last closed while its heartbeats were on time, and the sorted
+    /// regions whose calls were running when it exited, if those were reported.
+    pub(crate) fn last_signs(&self) -> (BootTime, Option<&[RegionId]>) {
+        (self.disconnected_at, self.crash_suspects.as_deref())
+    }
+
+    /// Records that the stream of the recorded process has closed while its heartbeats were on time.
+    pub(crate) fn record_disconnect(&mut self, now: BootTime) {
+        self.disconnected_at = now;
+    }
+
+    /// Records the regions whose calls were running when the process exited.
+    pub(crate) fn record_suspects(&mut self, mut suspects: Vec<RegionId>) {
+        suspects.sort_unstable();
+        suspects.dedup();
+        self.crash_suspects = Some(suspects);
+    }
+
+    /// Records that the quarantine has counted the loss of `process`.
+    pub(crate) fn count_death(&mut self, process: Option<Incarnation>) {
+        self.counted_death = process;
+    }
+
+    /// Takes back the counted loss, and returns its process.
+    pub(crate) fn revoke_death(&mut self) -> Option<Incarnation> {
+        self.counted_death.take()
+    }
+
+    /// Records that an earlier leader has reached the port.
+    pub(super) fn inherit_port(&mut self) {
+        self.vitals.inherit_port();
+    }
+
+    pub(super) fn schedule_probe(&mut self, at: BootTime) {
+        self.next_probe_at = at;
+    }
+
+    pub(super) fn record_probe(&mut self, check: PortCheck, survey: &mut PortSurvey, now: BootTime) {
+        let must_verify = check.expects_tls || self.has_verified_port;
+        let failed = check.has_responded.is_none() || (must_verify && !check.is_verified);
+        self.has_verified_port |= check.is_verified;
+        self.certificate_error = check.tls_error.filter(|_| failed).unwrap_or_default();
+        self.vitals.record_probe(failed, check.began);
+        survey.add(&self.vitals, true, now);
+        self.vitals.judge_port(*survey, !self.certificate_error.is_empty(), now);
+    }
+
+    pub(super) fn excuse(&mut self, since: BootTime) {
+        self.vitals.excuse(since);
+    }
+
+    pub(super) fn request_checks(&mut self, is_wanted: bool) {
+        self.checks_wanted = is_wanted;
+    }
+
+    pub(super) fn judge(&mut self, standing: Standing) {
+        self.standing = Some(standing);
+    }
+
     /// Forgets the evidence about the datanode's previous process.
-    pub(crate) fn record_restart(&mut self) {
+    pub(super) fn record_restart(&mut self) {
         self.vitals.record_restart();
         *self = NodeHealth { vitals: self.vitals, ..NodeHealth::default() };
     }
@@ -146,12 +235,7 @@ impl NodeHealth {
 
     /// Records a report of a datanode that has `regions` regions.
     pub(super) fn record(&mut self, report: &WriteHealth, regions: usize, now: BootTime) {
-        let ago = |ms: u64| {
-            BootTime::from_nanos(
-                now.as_nanos()
-                    .saturating_sub(u64::try_from(Duration::from_millis(ms).as_nanos()).unwrap_or(u64::MAX)),
-            )
-        };
+        let ago = |ms: u64| now.before(Duration::from_millis(ms));
         let checks = report.storage_checks.as_ref();
         let run = |it: &StorageChecks| Run::new(it.failed, it.count, ago(it.for_ms), ago(it.latest_ms_ago));
         self.vitals.record_checks(checks.map(run), now);

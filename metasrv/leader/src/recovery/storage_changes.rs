@@ -34,29 +34,36 @@ impl Recovery {
     /// splits and merges. So the recovery compares a keyspace's ranges first, if the storage can be listed.
     pub(crate) fn catch_up(&self, node: &NodeKey, entry: &mut Node, ahead: Vec<Reported>) {
         let (ranged, plain): (Vec<Reported>, Vec<Reported>) = ahead.into_iter().partition(|it| {
-            entry.lists_stored_regions && entry.regions.get(&it.region).is_some_and(|it| it.range().is_some())
+            entry.process.abilities().lists_stored_regions
+                && entry.regions.get(&it.region).is_some_and(|it| it.range().is_some())
         });
         if !ranged.is_empty() {
             let mut recovery = self.status();
             let room = MAX_TRACKED_REGIONS.saturating_sub(recovery.ahead.len());
             recovery.ahead.extend(ranged.into_iter().take(room).map(|it| (it.region, it.epoch)));
             recovery.is_round_wanted = true;
-            self.control.wake();
+            self.term.control.wake();
         }
-        self.request_epoch_raise(node, entry, plain);
+        self.raise_above(node, entry, plain);
     }
 
     /// Requests route epochs above those in `ahead`.
-    pub fn request_epoch_raise(&self, node: &NodeKey, entry: &mut Node, ahead: Vec<Reported>) {
-        if ahead.is_empty() || entry.recording {
+    pub fn request_epoch_raise(&self, node: &NodeKey, ahead: Vec<Reported>) {
+        if let Some(mut entry) = self.nodes.get_mut(node) {
+            self.raise_above(node, &mut entry, ahead);
+        }
+    }
+
+    fn raise_above(&self, node: &NodeKey, entry: &mut Node, ahead: Vec<Reported>) {
+        if ahead.is_empty() || entry.process.is_recording() {
             return;
         }
         tracing::warn!(
-            term = %self.leadership.term(), %node, regions = ahead.len(),
+            term = %self.term.number(), %node, regions = ahead.len(),
             "datanode holds regions with higher epochs than their routes, so the store was rolled back; raising the epochs"
         );
-        if self.registrar.try_send(RegistrarRequest::RaiseAbove { node: *node, held: ahead }).is_ok() {
-            entry.recording = true;
+        if self.term.registrar.try_send(RegistrarRequest::RaiseAbove { node: *node, held: ahead }).is_ok() {
+            entry.process.begin_recording();
         }
     }
 
@@ -66,25 +73,23 @@ impl Recovery {
         let nodes = self
             .nodes
             .iter()
-            .filter(|it| it.storage_info.former.is_some() || !it.storage_info.served.is_empty());
+            .filter(|it| it.storage.info().former.is_some() || !it.storage.served().is_empty());
         for key in nodes.map(|entry| *entry.key()).collect::<Vec<_>>() {
-            if self.nodes.get(&key).is_some_and(|entry| entry.storage_info.former.is_some()) {
+            if self.nodes.get(&key).is_some_and(|entry| entry.storage.info().former.is_some()) {
                 in_use.get_or_insert_with(|| self.nodes.storages_in_use());
             }
             let Some(mut entry) = self.nodes.get_mut(&key) else { continue };
-            let name = entry.storage_name();
-            let Node { regions, storage_info, storage, .. } = &mut **entry;
-            storage_info.served.retain(|id, state| regions.get(id).is_some_and(|it| it.epoch == state.epoch));
-            let Some((former, in_use)) = storage_info.former.clone().zip(in_use.as_ref()) else { continue };
-            storage_info.is_changed = in_use.contains(former.id.as_str()) && !in_use.contains(storage);
-            if !storage_info.is_changed {
-                storage_info.former = None;
+            let Node { regions, storage, .. } = &mut **entry;
+            storage.prune_states(|id, epoch| regions.is_routed(id, epoch));
+            let Some((former, in_use)) = storage.info().former.clone().zip(in_use.as_ref()) else { continue };
+            storage.review_change(in_use);
+            if !storage.info().is_changed {
                 self.nodes.clear_storage_warning(&key);
             } else if self.nodes.is_alive(&entry, now) {
-                let former = name_storage(&former.id, &former.location);
+                let (name, former) = (entry.storage.name(), name_storage(&former.id, &former.location));
                 let what =
                     format!("the datanode has {name}, which has no region, but before it had {former}");
-                self.metrics.found.raise(Kind::StorageChanged, &key.to_string(), &what, now);
+                self.term.found().raise(Kind::StorageChanged, &key.to_string(), &what, now);
             }
         }
         let behind: Vec<RegionId> = self.status().behind.keys().copied().collect();

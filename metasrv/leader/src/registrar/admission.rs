@@ -2,18 +2,16 @@
 
 use std::time::Duration;
 
-use metasrv_core::failover::{ExitProof, Proof};
 use metasrv_core::id::{Incarnation, NodeKey, Role};
 use metasrv_core::incarnation::{AdmissionStatus, Directory, Holds};
-use metasrv_proto::admin::DirectoryLock;
+use metasrv_proto::admin::{DirectoryLock, NodeRecord};
 use metasrv_store::schema::event;
 use tokio::sync::oneshot;
 
 use super::Registrar;
-use super::duplicate_node::compare_directory;
 use super::storage_index::StorageIndex;
-use crate::channels::RegistrarRequest;
-use crate::nodes::Node;
+use crate::channels::{PendingProcess, RegistrarRequest};
+use crate::nodes::{Abilities, Node};
 
 /// The admission status of a process that identifies itself to the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,16 +35,8 @@ pub struct Handshake<'a> {
     pub instance: &'a str,
     /// Whether the process can write past its leases. `None` for older versions, which do not report this.
     pub writes_until_refused: Option<bool>,
-    /// Whether the process's storage rejects writes with an older epoch.
-    pub fences: bool,
-    /// Whether the process checks the key of each write against the region's range.
-    pub supports_ranges: bool,
-    /// Whether the process can decline a split or merge.
-    pub checks_take_overs: bool,
-    /// Whether the process can list the regions in its storage.
-    pub lists_stored_regions: bool,
-    /// Whether the process supports followers.
-    pub takes_followers: bool,
+    /// The abilities of the process.
+    pub abilities: Abilities,
     /// Whether the process can report a region's hottest key.
     pub reports_hot_keys: bool,
     /// The storage's URL or path. Empty if not reported.
@@ -64,28 +54,14 @@ pub struct Handshake<'a> {
 impl Handshake<'_> {
     /// Copies the capabilities of the node's current process to the node's entry.
     fn apply_to(&self, key: &NodeKey, node: &mut Node, storages: &StorageIndex) {
-        node.fences = self.fences;
-        node.past_lease.declare(self.writes_until_refused);
-        if node.storage_instance().is_empty() && !self.instance.is_empty() {
+        node.process.declare(self.abilities, self.writes_until_refused);
+        if node.storage.instance().is_empty() && !self.instance.is_empty() {
             // A leader of an older version recorded the process without a storage instance.
-            node.set_storage_instance(self.instance);
+            node.storage.record_instance(self.instance);
             storages.update(key, node);
         }
-        node.supports_ranges = self.supports_ranges;
-        node.checks_take_overs = self.checks_take_overs;
-        node.lists_stored_regions = self.lists_stored_regions;
-        node.takes_followers = Some(self.takes_followers);
-        let known = &*node.storage_info;
-        if (&*known.location, &*known.copy_of, known.is_bucket, known.has_catalog)
-            != (self.location, self.copy_of, self.is_bucket, self.has_catalog)
-        {
-            let info = &mut *node.storage_info;
-            (info.location, info.copy_of) = (self.location.to_owned(), self.copy_of.to_owned());
-            (info.is_bucket, info.has_catalog) = (self.is_bucket, self.has_catalog);
-        }
-        if node.hot_keys.is_some() != self.reports_hot_keys {
-            node.hot_keys = self.reports_hot_keys.then(Default::default);
-        }
+        node.storage.describe((self.location, self.copy_of), self.is_bucket, self.has_catalog);
+        node.load.declare_hot_keys(self.reports_hot_keys);
     }
 }
 
@@ -112,44 +88,34 @@ impl Registrar {
             return ProcessStatus::Current;
         }
         let recorded = {
-            let mut entry = self.nodes.entry(*node).or_default();
-            if entry.holder.current().is_none() {
+            let mut entry = self.nodes.get_or_add(node);
+            if entry.process.current().is_none() {
                 // The event of the join can be written before the process's first report is applied.
-                self.writer.sidecar_names().insert(node, handshake.sidecar_name.map(str::to_owned));
+                self.term.writer.sidecar_names().insert(node, handshake.sidecar_name.map(str::to_owned));
             }
-            let now = self.clock.now();
-            if lock_proves_exit(&entry, process, lock) {
-                let ended = entry.holder.current().unwrap_or_default();
-                // A successor that waits for the store repeats this call with each heartbeat. Report the exit
-                // only once.
-                let is_news = entry.exit_proof.as_ref().is_none_or(|known| known.ended != ended);
-                if is_news {
-                    self.writer.record_event(event::process_ended(
-                        node,
-                        "a new process holds the lock on its data directory",
-                    ));
-                }
-                entry.holder.certify_end(ended);
-                entry.exit_proof =
-                    Some(Box::new(ExitProof { ended, proof: Proof::LockTaken { by: process } }));
-                if is_news {
-                    tracing::info!(
-                        term = %self.leadership.term(), %node, node_epoch = process.epoch, ended = ended.epoch,
-                        "restarted datanode holds the data directory lock, so its previous process has exited"
-                    );
-                }
+            let now = self.term.now();
+            // A successor that waits for the store repeats this call with each heartbeat. Report the exit only once.
+            if lock_proves_exit(&entry, process, lock)
+                && let Some(ended) = entry.process.record_lock_taken(process)
+            {
+                let how = "a new process holds the lock on its data directory";
+                self.term.writer.record_event(event::process_ended(node, how));
+                tracing::info!(
+                    term = %self.term.number(), %node, node_epoch = process.epoch, ended = ended.epoch,
+                    "restarted datanode holds the data directory lock, so its previous process has exited"
+                );
             }
             // There is no need to wait for the predecessor's leases if the storage rejects its writes.
             let is_free = entry.regions.is_empty() || self.fencing.is_storage_fenced(&entry);
             let holds = if is_free { Holds::Nothing } else { Holds::Regions };
-            let (old_leases, grant_wait) =
-                (self.leadership.old_leases_expired_at(), self.leadership.lease_lengths().grant_wait());
-            let is_new = entry.holder.newest() != Some(process);
-            let standing = entry.holder.offer(process, holds, old_leases, grant_wait, now);
-            if let (AdmissionStatus::Waits(_) | AdmissionStatus::Admissible, Some(instances)) =
-                (standing, &mut entry.instances)
-            {
-                handshake.instance.clone_into(&mut instances.successor);
+            let waits = (
+                self.term.leadership.old_leases_expired_at(),
+                self.term.leadership.lease_lengths().grant_wait(),
+            );
+            let is_new = entry.process.holder().newest() != Some(process);
+            let standing = entry.process.offer(process, holds, waits, now);
+            if matches!(standing, AdmissionStatus::Waits(_) | AdmissionStatus::Admissible) {
+                entry.storage.record_successor(handshake.instance);
             }
             match standing {
                 AdmissionStatus::Current => {
@@ -160,32 +126,29 @@ impl Registrar {
                 AdmissionStatus::Waits(until) => {
                     if is_new {
                         tracing::info!(
-                            term = %self.leadership.term(), %node, node_epoch = process.epoch, wait = ?until.since(now),
+                            term = %self.term.number(), %node, node_epoch = process.epoch, wait = ?until.since(now),
                             "restarted datanode waits for the leases of its previous process to expire"
                         );
                     }
                     return ProcessStatus::Waiting;
                 }
-                AdmissionStatus::Admissible if entry.recording => return ProcessStatus::Waiting,
+                AdmissionStatus::Admissible if entry.process.is_recording() => return ProcessStatus::Waiting,
                 AdmissionStatus::Admissible => {
                     self.quarantine.record_death((node, &mut entry), now);
                     let (done, recorded) = oneshot::channel();
-                    let (addr, lock, storage) = (addr.to_owned(), lock.cloned(), handshake.storage.into());
-                    let (instance, location) = (handshake.instance.to_owned(), handshake.location.to_owned());
-                    let request = RegistrarRequest::Record {
-                        node: *node,
-                        process,
-                        addr,
-                        lock,
-                        storage,
-                        instance,
-                        location,
-                        done,
+                    let record = NodeRecord {
+                        addr: addr.to_owned(),
+                        directory_lock: lock.cloned(),
+                        storage: handshake.storage.to_owned(),
+                        storage_instance: handshake.instance.to_owned(),
+                        storage_location: handshake.location.to_owned(),
+                        ..self.new_record(process)
                     };
-                    if self.requests.try_send(request).is_err() {
+                    let pending = Box::new(PendingProcess { node: *node, process, record, done });
+                    if self.term.registrar.try_send(RegistrarRequest::Record(pending)).is_err() {
                         return ProcessStatus::Waiting;
                     }
-                    entry.recording = true;
+                    entry.process.begin_recording();
                     recorded
                 }
             }
@@ -199,6 +162,11 @@ impl Registrar {
             }
             Ok(Err(_)) | Err(_) => ProcessStatus::Waiting,
         }
+    }
+
+    /// Records that the process with this nonce is shutting down, if it is the node's recorded process.
+    pub fn announce_leave(&self, node: &NodeKey, nonce: u64) {
+        self.nodes.get_mut(node).into_iter().for_each(|mut entry| entry.process.announce_leave(nonce));
     }
 
     /// Records that the process with this nonce has stopped writing, as reported by its supervisor or by the
@@ -217,20 +185,16 @@ impl Registrar {
     ) -> Result<Option<Incarnation>, ExitNotStored> {
         let ended = {
             let Some(mut entry) = self.nodes.get_mut(node) else { return Ok(None) };
-            // Match by nonce. After a backward clock step, a process has a different epoch than its
-            // supervisor assigned.
-            let recorded = entry.holder.current().filter(|recorded| nonce != 0 && recorded.nonce == nonce);
-            let Some(ended) = recorded else { return Ok(None) };
-            entry.holder.certify_end(ended);
+            let Some(ended) = entry.process.certify_end(nonce) else { return Ok(None) };
             self.nodes.save_states(node, &mut entry);
             ended
         };
         tracing::info!(
-            term = %self.leadership.term(), %node, node_epoch = ended.epoch, how, "datanode process exited"
+            term = %self.term.number(), %node, node_epoch = ended.epoch, how, "datanode process exited"
         );
         let (done, stored) = oneshot::channel();
         let request = RegistrarRequest::Ended { node: *node, ended, how: how.to_owned(), done };
-        self.requests.try_send(request).map_err(|_| ExitNotStored)?;
+        self.term.registrar.try_send(request).map_err(|_| ExitNotStored)?;
         stored.await.map_err(|_| ExitNotStored)?;
         Ok(Some(ended))
     }
@@ -242,7 +206,6 @@ impl Registrar {
 /// The lock proves nothing while the recorded process has a stream: a clone of a running virtual machine has
 /// an identical lock while the original still serves.
 fn lock_proves_exit(node: &Node, process: Incarnation, lock: Option<&DirectoryLock>) -> bool {
-    let is_newer = node.holder.current().is_some_and(|recorded| process > recorded);
-    let has_stream = node.heartbeats.is_some_and(|heard| heard.has_stream());
-    is_newer && !has_stream && compare_directory(node, lock) == Directory::Same
+    let is_newer = node.process.current().is_some_and(|recorded| process > recorded);
+    is_newer && !node.liveness.has_stream() && node.process.compare_directory(lock) == Directory::Same
 }

@@ -9,13 +9,12 @@ use std::time::Duration;
 
 use metasrv_base::conditions::Kind;
 use metasrv_core::id::{Incarnation, NodeKey, Role};
-use metasrv_core::incarnation::{Directory, Presence, may_replace};
+use metasrv_core::incarnation::{Presence, may_replace};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::DirectoryLock;
 use metasrv_store::schema::event;
 
 use super::Registrar;
-use crate::nodes::Node;
 
 /// Time that a new process waits for its predecessor's stream to close. A killed process can be restarted
 /// before the leader notices that its stream has ended.
@@ -53,22 +52,22 @@ impl Registrar {
         if node.role != Role::Datanode {
             return Ok(());
         }
-        let began = self.clock.now();
+        let began = self.term.now();
         loop {
-            let now = self.clock.now();
+            let now = self.term.now();
             let (presence, serves) = {
                 let Some(entry) = self.nodes.get(node) else { return Ok(()) };
                 let presence = self.nodes.presence(&entry, now);
                 // A process that is already known, or is not newer than the known one, is handled by its
                 // epoch in `identify`.
-                let is_newcomer = entry.holder.newest().is_some_and(|newest| newest.epoch < process.epoch);
-                if !is_newcomer
-                    || entry.is_dead()
-                    || may_replace(presence, compare_directory(&entry, lock), self.nodes.heartbeat_interval())
-                {
+                let is_newcomer =
+                    entry.process.holder().newest().is_some_and(|newest| newest.epoch < process.epoch);
+                let (directory, interval) =
+                    (entry.process.compare_directory(lock), self.nodes.heartbeat_interval());
+                if !is_newcomer || entry.is_dead() || may_replace(presence, directory, interval) {
                     return Ok(());
                 }
-                (presence, entry.addr.clone())
+                (presence, entry.labels.addr().to_owned())
             };
             if presence == Presence::Serves && now.since(began) >= DISCONNECT_GRACE {
                 let in_use = NodeIdInUse { node: *node, serves, refused: addr.to_owned() };
@@ -81,22 +80,11 @@ impl Registrar {
 
     fn report_duplicate(&self, in_use: &NodeIdInUse, process: Incarnation, now: BootTime) {
         let why = in_use.to_string();
-        self.metrics.found.raise(Kind::DuplicateNodeId, &in_use.node.to_string(), &why, now);
+        self.term.found().raise(Kind::DuplicateNodeId, &in_use.node.to_string(), &why, now);
         let Some(mut entry) = self.nodes.get_mut(&in_use.node) else { return };
         // The rejected process keeps reconnecting, so record the event only once per process.
-        if entry.rejected_process.replace(Box::new(process)).as_deref() != Some(&process) {
-            self.writer.record_event(event::duplicate_node_id(&in_use.node, &why));
+        if entry.process.reject(process) {
+            self.term.writer.record_event(event::duplicate_node_id(&in_use.node, &why));
         }
-    }
-}
-
-/// Returns whether `lock` equals the lock of the node's recorded process: the same data directory on the same
-/// machine, with no reboot in between.
-pub fn compare_directory(node: &Node, lock: Option<&DirectoryLock>) -> Directory {
-    match (node.directory_lock.as_deref(), lock) {
-        (Some(held), Some(lock)) if held == lock && lock.directory_id != 0 && !lock.boot_id.is_empty() => {
-            Directory::Same
-        }
-        _ => Directory::Other,
     }
 }

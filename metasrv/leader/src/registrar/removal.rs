@@ -1,7 +1,5 @@
 //! Removes datanodes. A node is deleted in the same fenced transaction that writes its event.
 
-use dashmap::Entry;
-use metasrv_core::detector::Health;
 use metasrv_core::id::NodeKey;
 use metasrv_proto::admin::{NodeOrderRecord, StoredEvent};
 use metasrv_store::schema::event;
@@ -30,10 +28,10 @@ impl Registrar {
         order: Write,
         events: Vec<StoredEvent>,
     ) -> Result<i64, RelocateError> {
-        let recorded = self.nodes.get(node).map_or(0, |entry| entry.record_revision);
+        let recorded = self.nodes.get(node).map_or(0, |entry| entry.process.record_revision());
         let mut writes = vec![order];
         if recorded != 0 {
-            let change = Change::Delete { key: self.writer.keys().node(node) };
+            let change = Change::Delete { key: self.term.keys().node(node) };
             writes.push(Write { change, expected_mod_revision: recorded });
         }
         let mut attempts = 1;
@@ -60,10 +58,10 @@ impl Registrar {
             return Err(error);
         };
         // Queue deletions, which replace any lease or stats writes that are still pending.
-        self.writer.queue_node_deletions(node);
-        if self.nodes.remove_if(node, |_, entry| entry.regions.is_empty()).is_some() {
+        self.term.writer.queue_node_deletions(node);
+        if self.nodes.remove_if(node, |_| true).is_some() {
             self.storages.remove(node);
-            self.writer.sidecar_names().retire(node);
+            self.term.writer.sidecar_names().retire(node);
         }
         Ok(revision)
     }
@@ -72,9 +70,9 @@ impl Registrar {
     /// the node visible on the standbys.
     async fn lease_and_stats_deletions(&self, node: &NodeKey) -> Result<Vec<Write>, StoreError> {
         let mut writes = Vec::new();
-        for key in [self.writer.keys().lease(node), self.writer.keys().stats(node)] {
+        for key in [self.term.keys().lease(node), self.term.keys().stats(node)] {
             let expected_mod_revision =
-                self.writer.reader().get(&key).await?.map_or(0, |found| found.mod_revision);
+                self.term.writer.reader().get(&key).await?.map_or(0, |found| found.mod_revision);
             writes.push(Write { change: Change::Delete { key }, expected_mod_revision });
         }
         Ok(writes)
@@ -84,12 +82,8 @@ impl Registrar {
     /// after writing the operator setting, and could lose leadership in between.
     pub(crate) fn finish_decommissions(&self, orders: &[(NodeKey, Versioned<NodeOrderRecord>)]) {
         for (node, _) in orders.iter().filter(|(_, order)| order.value.decommissioned) {
-            if self
-                .nodes
-                .remove_if(node, |_, entry| entry.record_revision == 0 && entry.regions.is_empty())
-                .is_some()
-            {
-                self.writer.queue_node_deletions(node);
+            if self.nodes.remove_if(node, |entry| entry.process.record_revision() == 0).is_some() {
+                self.term.writer.queue_node_deletions(node);
             }
         }
     }
@@ -103,36 +97,28 @@ impl Registrar {
         // The lock keeps the registrar from recording processes. A node that returns now is unknown, so it is
         // recorded again before any grant.
         let _serial = self.routes.lock().await;
-        let (listening, now) = (self.nodes.silence_clock(), self.clock.now());
+        let (listening, now) = (self.nodes.silence_clock(), self.term.now());
         let is_gone = |node: &Node| {
             // A process that was just recorded counts as lost until its first heartbeat.
-            let is_joining = node.heartbeats.is_none()
-                && node.balance_history.joined_at.is_some_and(|at| now.since(at) < listening.lease());
-            let is_lost = matches!(self.nodes.health(node, &listening, now), Health::Lost { .. });
-            node.regions.is_empty() && !node.recording && (node.is_dead() || (is_lost && !is_joining))
+            let is_joining = node.liveness.heartbeats().is_none()
+                && node.history.joined_at().is_some_and(|at| now.since(at) < listening.lease());
+            !node.process.is_recording() && self.nodes.is_down(node, now) && (node.is_dead() || !is_joining)
         };
         departed.iter().for_each(|key| self.nodes.clear_unserved(key));
         let taken: Vec<(NodeKey, Box<Node>)> =
-            departed.iter().filter_map(|key| self.nodes.remove_if(key, |_, node| is_gone(node))).collect();
-        let recorded = || taken.iter().filter(|(_, node)| node.record_revision != 0);
+            departed.iter().filter_map(|key| Some((*key, self.nodes.remove_if(key, is_gone)?))).collect();
+        let recorded = || taken.iter().filter(|(_, node)| node.process.record_revision() != 0);
         let mut writes: Vec<Write> = recorded()
             .map(|(key, node)| Write {
-                change: Change::Delete { key: self.writer.keys().node(key) },
-                expected_mod_revision: node.record_revision,
+                change: Change::Delete { key: self.term.keys().node(key) },
+                expected_mod_revision: node.process.record_revision(),
             })
             .collect();
-        writes.extend(
-            self.writer.timeline_entry(taken.iter().map(|(key, _)| event::node_forgotten(key)).collect()),
-        );
-        if let Err(error) = self.writer.commit(writes).await {
+        let events = taken.iter().map(|(key, _)| event::node_forgotten(key)).collect();
+        writes.extend(self.term.writer.timeline_entry(events));
+        if let Err(error) = self.term.writer.commit(writes).await {
             let changed: Vec<NodeKey> = recorded().map(|(key, _)| *key).collect();
-            for (key, node) in taken {
-                match self.nodes.entry(key) {
-                    Entry::Vacant(place) => drop(place.insert(node)),
-                    // The node has returned. Keep the revision, so that its stored record can be overwritten.
-                    Entry::Occupied(mut known) => known.get_mut().record_revision = node.record_revision,
-                }
-            }
+            taken.into_iter().for_each(|(key, node)| self.nodes.restore(key, node));
             if let CommitError::Conflict { found } = &error {
                 for (key, found) in changed.iter().zip(found) {
                     self.reconcile_node(key, found.as_ref());
@@ -142,9 +128,9 @@ impl Registrar {
         }
         for (node, _) in &taken {
             self.storages.remove(node);
-            self.writer.sidecar_names().retire(node);
-            self.writer.queue_node_deletions(node);
-            tracing::info!(term = %self.leadership.term(), %node, "removed a datanode that has no regions and is gone");
+            self.term.writer.sidecar_names().retire(node);
+            self.term.writer.queue_node_deletions(node);
+            tracing::info!(term = %self.term.number(), %node, "removed a datanode that has no regions and is gone");
         }
         Ok(())
     }

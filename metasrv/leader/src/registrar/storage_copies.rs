@@ -23,26 +23,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_base::conditions::Kind;
-use metasrv_core::detector::Health;
 use metasrv_core::id::{Incarnation, NodeKey};
 use metasrv_core::time::BootTime;
 
 use super::Registrar;
-use crate::channels::RegistrarRequest;
+use crate::channels::{PendingProcess, RegistrarRequest};
 use crate::nodes::{Node, derived_id, original_id};
 
 /// Minimum time after a new process's arrival for another node's heartbeat to prove that node alive. An
 /// earlier heartbeat may have waited in a queue.
 const QUEUE_MARGIN: Duration = Duration::from_millis(100);
-
-/// A process that is waiting to be recorded, with the storage that it reports.
-#[derive(Clone, Copy)]
-pub(crate) struct NewProcess<'a> {
-    pub node: NodeKey,
-    pub process: Incarnation,
-    pub storage: &'a str,
-    pub instance: &'a str,
-}
 
 /// Facts about the recorded nodes that have a new process's storage id on another instance.
 #[derive(Default)]
@@ -57,8 +47,9 @@ struct CopyEvidence {
 impl Registrar {
     /// Returns the storage id under which to record a process. Returns `None` if that is not decided yet, and
     /// the process's next heartbeat retries.
-    pub(super) fn resolve_storage_id(&self, newcomer: NewProcess<'_>, now: BootTime) -> Option<Arc<str>> {
-        let NewProcess { node, process, storage, instance } = newcomer;
+    pub(super) fn resolve_storage_id(&self, newcomer: &PendingProcess, now: BootTime) -> Option<Arc<str>> {
+        let PendingProcess { node, process, ref record, .. } = *newcomer;
+        let (storage, instance) = (&*record.storage, &*record.storage_instance);
         if storage.is_empty() || instance.is_empty() {
             return Some(storage.into());
         }
@@ -70,16 +61,13 @@ impl Registrar {
             return Some(storage.into());
         }
         let is_copy =
-            |own: &Node| !own.storage_instance().is_empty() && original_id(&own.storage) == Some(storage);
+            |own: &Node| !own.storage.instance().is_empty() && original_id(own.storage.id()) == Some(storage);
         if let Some(own) = self.nodes.get(&node).filter(|own| is_copy(own)) {
-            return Some(Arc::clone(&own.storage));
+            return Some(Arc::clone(own.storage.id()));
         }
         let evidence = self.collect_copy_evidence(newcomer, now);
         let listened = self.nodes.silence_clock().elapsed(now);
-        let mut entry = self.nodes.get_mut(&node)?;
-        let arrival = &mut entry.instances.get_or_insert_default().arrival;
-        arrival.take_if(|(earlier, _)| *earlier != process);
-        let (_, arrived_at) = *arrival.get_or_insert((process, listened));
+        let arrived_at = self.nodes.get_mut(&node)?.storage.record_copy_check(process, listened);
         if evidence.rival_heartbeat_at >= arrived_at.saturating_add(QUEUE_MARGIN) {
             return Some(as_copy);
         }
@@ -91,13 +79,14 @@ impl Registrar {
         Some(storage.into())
     }
 
-    fn collect_copy_evidence(&self, newcomer: NewProcess<'_>, now: BootTime) -> CopyEvidence {
+    fn collect_copy_evidence(&self, newcomer: &PendingProcess, now: BootTime) -> CopyEvidence {
         let (listening, mut evidence) = (self.nodes.silence_clock(), CopyEvidence::default());
-        for key in self.storages.nodes(newcomer.storage).iter().filter(|key| **key != newcomer.node) {
-            let Some(other) = self.nodes.get(key).filter(|other| !other.changes_instance()) else { continue };
-            let is_lost = matches!(self.nodes.health(&other, &listening, now), Health::Lost { .. });
-            evidence.has_rival |= !is_lost && !other.is_dead();
-            if let Some(heartbeats) = other.heartbeats {
+        for key in self.storages.nodes(&newcomer.record.storage).iter().filter(|key| **key != newcomer.node) {
+            // The heartbeats of a node whose successor waits on another instance are those of that successor.
+            let is_moving = |it: &Node| it.process.has_successor() && it.storage.has_other_successor();
+            let Some(other) = self.nodes.get(key).filter(|other| !is_moving(other)) else { continue };
+            evidence.has_rival |= !self.nodes.is_down(&other, now);
+            if let Some(heartbeats) = other.liveness.heartbeats() {
                 let heard_at = listening.elapsed(now).saturating_sub(heartbeats.silence(&listening, now));
                 evidence.rival_heartbeat_at = evidence.rival_heartbeat_at.max(heard_at);
             }
@@ -109,23 +98,23 @@ impl Registrar {
     /// recorded under the original's id.
     pub fn check_storage_copies(&self, now: BootTime) {
         let mut live: BTreeMap<Arc<str>, BTreeMap<String, InstanceUsers>> = BTreeMap::new();
-        for entry in self.nodes.iter().filter(|entry| !entry.storage_instance().is_empty()) {
-            let has_stream = entry.heartbeats.is_some_and(|heard| heard.has_stream());
+        for entry in self.nodes.iter().filter(|entry| !entry.storage.instance().is_empty()) {
+            let has_stream = entry.liveness.has_stream();
             let Some(process) =
-                entry.holder.current().filter(|_| has_stream && self.nodes.is_alive(&entry, now))
+                entry.process.current().filter(|_| has_stream && self.nodes.is_alive(&entry, now))
             else {
                 continue;
             };
-            if let Some(original) = original_id(&entry.storage) {
+            if let Some(original) = original_id(entry.storage.id()) {
                 let what = format!(
                     "the datanode has a copy of storage {original}: another live datanode reported the \
                      same id on a different file system. No region moves between the two"
                 );
-                self.metrics.found.raise(Kind::StorageCopied, &entry.key().to_string(), &what, now);
+                self.term.found().raise(Kind::StorageCopied, &entry.key().to_string(), &what, now);
                 continue;
             }
-            let instances = live.entry(Arc::clone(&entry.storage)).or_default();
-            let sharers = instances.entry(entry.storage_instance().to_owned()).or_default();
+            let instances = live.entry(Arc::clone(entry.storage.id())).or_default();
+            let sharers = instances.entry(entry.storage.instance().to_owned()).or_default();
             sharers.regions = sharers.regions.saturating_add(entry.regions.len());
             sharers.processes.push((process, *entry.key()));
         }
@@ -139,7 +128,8 @@ impl Registrar {
                 for (process, node) in sharers.processes {
                     let storage = derived_id(&storage, &instance);
                     // If the queue is full, the next check repeats the request.
-                    drop(self.requests.try_send(RegistrarRequest::RenameStorage { node, process, storage }));
+                    let request = RegistrarRequest::RenameStorage { node, process, storage };
+                    drop(self.term.registrar.try_send(request));
                 }
             }
         }
@@ -148,7 +138,7 @@ impl Registrar {
     /// Clears the `storage_copied` condition for a node that is recorded under an original storage id.
     pub(super) fn clear_copy_warning(&self, node: &NodeKey, storage: &str) {
         if original_id(storage).is_none() {
-            self.metrics.found.clear(Kind::StorageCopied, &node.to_string());
+            self.term.found().clear(Kind::StorageCopied, &node.to_string());
         }
     }
 }

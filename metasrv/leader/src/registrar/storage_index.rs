@@ -25,10 +25,10 @@ impl StorageIndex {
     pub fn update(&self, key: &NodeKey, node: &Node) {
         let mut entries = self.0.lock();
         entries.remove(key);
-        if node.storage_instance().is_empty() {
+        if node.storage.instance().is_empty() {
             return;
         }
-        let (storage, instance) = (Arc::clone(&node.storage), Arc::<str>::from(node.storage_instance()));
+        let (storage, instance) = (Arc::clone(node.storage.id()), Arc::<str>::from(node.storage.instance()));
         let instances = entries.by_storage.entry(Arc::clone(&storage)).or_default();
         instances.entry(Arc::clone(&instance)).or_default().insert(*key);
         entries.by_node.insert(*key, (storage, instance));
@@ -79,8 +79,9 @@ mod tests {
     fn an_entry_follows_its_node_and_leaves_nothing_behind() {
         let (index, key) = (StorageIndex::default(), |id| NodeKey::datanode(ClusterId(0), NodeId(id)));
         let record = |id, storage: &str, instance| {
-            let mut node = Node { storage: storage.into(), ..Node::default() };
-            node.set_storage_instance(instance);
+            let mut node = Node::default();
+            node.rename_storage(storage.into());
+            node.storage.record_instance(instance);
             index.update(&key(id), &node);
         };
         record(1, "a", "x");

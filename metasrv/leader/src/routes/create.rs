@@ -96,7 +96,7 @@ impl Routes {
         let mut created: BTreeMap<NodeKey, Vec<Reported>> = BTreeMap::new();
         let mut done = 0_usize;
         // One change per transaction is reserved for the id counter.
-        let batch_size = || self.writer.batch_size() - 1;
+        let batch_size = || self.term.writer.batch_size() - 1;
         while let Some(chunk) = nodes.get(done..).and_then(|rest| rest.chunks(batch_size()).next()) {
             let ranges = wanted.ranges.get(done..).unwrap_or_default();
             let mut committed = self.commit_regions(&mut sequence, chunk, &about, ranges).await;
@@ -109,7 +109,7 @@ impl Routes {
             }
             let committed = committed.map_err(|error| CreateError::Store { created: done, count, error })?;
             done = done.saturating_add(committed.len());
-            self.metrics.regions.add(i64::try_from(committed.len()).unwrap_or(0));
+            self.term.metrics.regions.add(i64::try_from(committed.len()).unwrap_or(0));
             if wanted.followers > 0 && wanted.ranges.is_empty() {
                 let regions: Vec<_> = committed.iter().map(|(node, region)| (*region, *node)).collect();
                 let stored = self.followers.commit_followers(&regions, wanted.followers, wanted.reason).await;
@@ -148,7 +148,7 @@ impl Routes {
             let region = Region::new(FIRST_EPOCH, 0, created_at_ms, about);
             writes.push(Write {
                 change: Change::Put {
-                    key: self.writer.keys().region(RegionId(last)),
+                    key: self.term.keys().region(RegionId(last)),
                     value: record::encode_route(&self.route_record(node, FIRST_EPOCH, &region)),
                 },
                 expected_mod_revision: 0,
@@ -158,9 +158,9 @@ impl Routes {
         }
         // The id counter must be the last write: `reconcile_region_counter` expects it there after a
         // conflict.
-        writes.extend(self.writer.timeline_entry(events));
-        writes.push(sequence.raise_to(self.writer.keys(), last));
-        let revision = match self.writer.commit(writes).await {
+        writes.extend(self.term.writer.timeline_entry(events));
+        writes.push(sequence.raise_to(self.term.keys(), last));
+        let revision = match self.term.writer.commit(writes).await {
             Ok(revision) => revision,
             Err(error) => {
                 if let CommitError::Conflict { found } = &error {
@@ -170,15 +170,14 @@ impl Routes {
             }
         };
         *sequence = RegionIdCounter { last, revision };
-        let now = self.clock.now();
+        let now = self.term.now();
         let mut created = Vec::with_capacity(regions.len());
         for (node, id, region) in regions {
-            let mut entry = self.nodes.entry(node).or_default();
+            let mut entry = self.nodes.get_or_add(&node);
             self.nodes.insert_route(&node, &mut entry, id, region.with_epoch(FIRST_EPOCH, revision));
-            entry.unwritten.insert(id);
             // The caller sends the open instruction now. Heartbeat responses repeat it if it is lost.
-            entry.openings.announced(now);
-            tracing::info!(term = %self.leadership.term(), region = %id, %node, epoch = %FIRST_EPOCH, "region created");
+            entry.regions.record_creation(id, now);
+            tracing::info!(term = %self.term.number(), region = %id, %node, epoch = %FIRST_EPOCH, "region created");
             created.push((node, id));
         }
         Ok(created)
@@ -235,7 +234,8 @@ impl Routes {
         let longest = self.nodes.heartbeat_interval().saturating_mul(3);
         // After a timeout, placement proceeds with the datanodes that are connected.
         let _ = tokio::time::timeout(longest, async {
-            while self.has_reconnecting_nodes(pushers, wanted) && self.leadership.leads(self.clock.now()) {
+            while self.has_reconnecting_nodes(pushers, wanted) && self.term.leadership.leads(self.term.now())
+            {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         })
@@ -243,14 +243,14 @@ impl Routes {
     }
 
     fn has_reconnecting_nodes(&self, pushers: &Pushers, wanted: &NewRegions<'_>) -> bool {
-        let (listening, now) = (self.nodes.silence_clock(), self.clock.now());
+        let (listening, now) = (self.nodes.silence_clock(), self.term.now());
         self.nodes.iter().any(|entry| {
             let key = entry.key();
             let counts = key.role == Role::Datanode
                 && key.cluster == wanted.cluster
                 && wanted.on.is_none_or(|id| id == key.id);
             counts
-                && !entry.seen_in_term
+                && !entry.liveness.is_seen()
                 && !entry.is_dead()
                 && !pushers.is_connected(key)
                 && matches!(self.nodes.health(&entry, &listening, now), Health::Alive)
@@ -264,7 +264,7 @@ impl Routes {
         wanted: &NewRegions<'_>,
     ) -> Result<Vec<NodeKey>, CreateError> {
         let cluster = wanted.cluster;
-        let scheduling = self.control.request(LeaderRequest::ListScheduling).await?;
+        let scheduling = self.term.control.request(LeaderRequest::ListScheduling).await?;
         if let Some(id) = wanted.on {
             let node = NodeKey::datanode(cluster, id);
             if !pushers.is_connected(&node) || !self.nodes.contains_key(&node) {
@@ -286,11 +286,7 @@ impl Routes {
                 }
                 SchedulingState::Schedulable => {
                     let incoming = known.map_or(0, |known| known.incoming);
-                    match self
-                        .nodes
-                        .get(&node)
-                        .and_then(|entry| named_node_exclusion(&entry, incoming, wanted))
-                    {
+                    match self.nodes.get(&node).and_then(|it| named_node_exclusion(&it, incoming, wanted)) {
                         Some(exclusion) => exclusion,
                         None => return Ok(vec![node; wanted.count]),
                     }
@@ -298,7 +294,7 @@ impl Routes {
             };
             return Err(CreateError::Unfit { node, why });
         }
-        let known = self.nodes.candidates(cluster, self.clock.now());
+        let known = self.nodes.candidates(cluster, self.term.now());
         let mut candidates: Vec<Candidate> = known
             .into_iter()
             .filter(|candidate| pushers.is_connected(&NodeKey::datanode(cluster, candidate.node)))
@@ -323,7 +319,7 @@ impl Routes {
             let supports = |it: &&Candidate| {
                 self.nodes
                     .get(&NodeKey::datanode(cluster, it.node))
-                    .is_some_and(|it| it.takes_followers == Some(true))
+                    .is_some_and(|it| it.process.abilities().takes_followers)
             };
             chosen =
                 self.choose_nodes(&candidates.iter().filter(supports).cloned().collect::<Vec<_>>(), wanted);
@@ -358,12 +354,12 @@ impl Routes {
 /// Returns the rule that keeps new regions off a schedulable datanode that an operator has named.
 fn named_node_exclusion(node: &Node, incoming: usize, wanted: &NewRegions<'_>) -> Option<Exclusion> {
     let regions = node.regions.len().saturating_add(incoming).saturating_add(wanted.count);
-    if !serves(&node.keyspaces, wanted.group) {
+    if !serves(node.labels.keyspaces(), wanted.group) {
         Some(Exclusion::OtherKeyspace)
-    } else if node.write_health.vitals.fitness() == Fitness::Impaired {
+    } else if node.health.vitals().fitness() == Fitness::Impaired {
         Some(Exclusion::Impaired)
     } else {
-        (node.max_regions > 0 && regions > node.region_limit()).then_some(Exclusion::Full)
+        (node.labels.max_regions() > 0 && regions > node.labels.region_limit()).then_some(Exclusion::Full)
     }
 }
 

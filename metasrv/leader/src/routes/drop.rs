@@ -35,18 +35,18 @@ impl Routes {
                 entry.regions.get(region).filter(|known| known.epoch == *at).map(|known| known.revision)
             });
             let expected_mod_revision = found.ok_or(RelocateError::Moved(*region))?;
-            let change = Change::Delete { key: self.writer.keys().region(*region) };
+            let change = Change::Delete { key: self.term.keys().region(*region) };
             writes.push(Write { change, expected_mod_revision });
         }
         let events = regions.iter().map(|(node, region, at)| event::region_dropped(node, *region, *at, why));
-        writes.extend(self.writer.timeline_entry(events.collect()));
-        match self.writer.commit(writes).await {
+        writes.extend(self.term.writer.timeline_entry(events.collect()));
+        match self.term.writer.commit(writes).await {
             Ok(_) => {}
             // The routes were already deleted externally, which is the intended result.
             Err(CommitError::Conflict { found })
                 if found.len() >= regions.len() && found.iter().take(regions.len()).all(Option::is_none) =>
             {
-                tracing::error!(term = %self.leadership.term(), ?regions, "routes of dropped regions were already deleted from the store by another client");
+                tracing::error!(term = %self.term.number(), ?regions, "routes of dropped regions were already deleted from the store by another client");
             }
             Err(error) => {
                 if let CommitError::Conflict { found } = &error {
@@ -64,7 +64,9 @@ impl Routes {
                     let entry_of_drop = catalog::Entry::RegionDropped(*region, catalog::drop_epoch(*epoch));
                     to_record.push((*node, *region, entry_of_drop));
                 }
-                if self.fencing.is_storage_fenced(&entry) && *entry.storage_of(*region) == *entry.storage {
+                if self.fencing.is_storage_fenced(&entry)
+                    && *entry.storage_of(*region) == **entry.storage.id()
+                {
                     to_fence.push((*node, *region, *epoch));
                     // A merged-away region is fenced only when its neighbour takes over its keys, which may
                     // not have happened yet.
@@ -75,15 +77,14 @@ impl Routes {
                     to_fence.extend(merged.map(|source| (*node, source, *epoch)));
                 }
                 self.nodes.remove_route(node, &mut entry, *region);
-                entry.unwritten.remove(region);
             }
-            self.metrics.regions.dec();
-            tracing::info!(term = %self.leadership.term(), %region, %node, %epoch, why, "region dropped");
+            self.term.metrics.regions.dec();
+            tracing::info!(term = %self.term.number(), %region, %node, %epoch, why, "region dropped");
         }
         drop(serial);
         if !to_fence.is_empty()
             && let Err(error) =
-                self.control.request(|reply| LeaderRequest::FenceDropped(to_fence, reply)).await
+                self.term.control.request(|reply| LeaderRequest::FenceDropped(to_fence, reply)).await
         {
             tracing::warn!(%error, "failed to fence dropped regions, so their last writers may still write");
         }
@@ -102,14 +103,14 @@ impl Routes {
             let Some(known) = self.nodes.get(&node) else { continue };
             let named = known.regions.get(&region).and_then(|route| route.attributes.storage.clone());
             by_storage
-                .entry(named.unwrap_or_else(|| Arc::clone(&known.storage)))
+                .entry(named.unwrap_or_else(|| Arc::clone(known.storage.id())))
                 .or_default()
                 .insert(entry.to_string());
         }
         by_storage.retain(|storage, _| !storage.is_empty());
         if !by_storage.is_empty()
             && let Err(error) =
-                self.control.request(|reply| LeaderRequest::RecordDrops(by_storage, reply)).await
+                self.term.control.request(|reply| LeaderRequest::RecordDrops(by_storage, reply)).await
         {
             tracing::warn!(%error, "failed to record a drop in the storage");
         }

@@ -52,7 +52,7 @@ impl Routes {
             if known.unwrap_or_default() != *revision {
                 return Err(RelocateError::Moved(*region));
             }
-            let key = self.writer.keys().region(*region);
+            let key = self.term.keys().region(*region);
             let change = match route {
                 Some(route) => Change::Put {
                     key,
@@ -62,8 +62,8 @@ impl Routes {
             };
             writes.push(Write { change, expected_mod_revision: *revision });
         }
-        writes.extend(other.into_iter().chain(self.writer.timeline_entry(events)));
-        let committed = self.writer.commit(writes).await;
+        writes.extend(other.into_iter().chain(self.term.writer.timeline_entry(events)));
+        let committed = self.term.writer.commit(writes).await;
         if let Err(CommitError::Conflict { found }) = &committed {
             for (edit, found) in edits.iter().zip(found) {
                 self.reconcile_routes(&edit.node, std::iter::once((edit.region, found.as_ref())));
@@ -76,40 +76,29 @@ impl Routes {
 
     fn apply_edit(&self, edit: &RouteEdit, revision: i64) {
         let RouteEdit { node, region, route, .. } = edit;
-        let mut entry = self.nodes.entry(*node).or_default();
+        let mut entry = self.nodes.get_or_add(node);
         let known = entry.regions.get(region).map(|known| (known.epoch, known.revision));
         match (known, route) {
             (Some((_, newer)), _) if newer > revision => return,
             // The epoch is unchanged, so update the route in place and keep its leases valid.
             (Some((epoch, _)), Some(route)) if epoch == route.epoch => {
-                entry.regions.change(*region, |known| {
-                    (known.attributes, known.revision) = (Arc::clone(&route.attributes), revision);
-                });
+                entry.regions.change_attributes(*region, Arc::clone(&route.attributes), revision);
                 return;
             }
             (_, Some(route)) => {
                 self.nodes.insert_route(node, &mut entry, *region, route.with_epoch(route.epoch, revision));
-                self.metrics.regions.add(known.is_none().into());
+                self.term.metrics.regions.add(known.is_none().into());
             }
             (Some(_), None) => {
                 self.nodes.remove_route(node, &mut entry, *region);
-                entry.without_data.remove(region);
-                self.metrics.regions.dec();
+                self.term.metrics.regions.dec();
             }
             (None, None) => {}
         }
-        if route.as_ref().is_some_and(|route| entry.is_on_other_storage(route)) {
-            entry.without_data.insert(*region);
-            entry.regions.withhold(*region);
+        let entry = &mut **entry;
+        entry.regions.record_edit(*region, entry.storage.id());
+        if entry.regions.lacks_data_of(*region) {
             self.nodes.mark_unserved(node);
-        } else {
-            if entry.lacks_data_of(*region) {
-                entry.without_data.remove(region);
-            }
-            entry.regions.release(region);
         }
-        entry.clear_failure(*region);
-        entry.unwritten.remove(region);
-        entry.openings.reset();
     }
 }

@@ -27,9 +27,9 @@ impl Routes {
                     was_there
                 });
                 if removed {
-                    self.metrics.regions.dec();
-                    tracing::error!(term = %self.leadership.term(), region = %id, %node, "a route was deleted from the store by another writer");
-                    self.writer.record_event(event::region_dropped(
+                    self.term.metrics.regions.dec();
+                    tracing::error!(term = %self.term.number(), region = %id, %node, "a route was deleted from the store by another writer");
+                    self.term.writer.record_event(event::region_dropped(
                         node,
                         id,
                         Epoch(0),
@@ -45,19 +45,17 @@ impl Routes {
             if revision.is_some_and(|revision| revision >= stored.mod_revision) {
                 continue;
             }
-            tracing::error!(term = %self.leadership.term(), region = %id, %home, "a route was changed in the store by another writer");
+            tracing::error!(term = %self.term.number(), region = %id, %home, "a route was changed in the store by another writer");
             let epoch = known.map_or(Epoch(0), |(_, epoch)| epoch).max(Epoch(route.epoch));
             if let Some((at, _)) = known.filter(|(at, _)| *at == home) {
                 if let Some(mut entry) = self.nodes.get_mut(&at) {
-                    entry.regions.change(id, |region| {
-                        (region.revision, region.epoch) = (stored.mod_revision, epoch);
-                    });
+                    entry.regions.adopt_external(id, (epoch, stored.mod_revision));
                 }
                 continue;
             }
             let about = Arc::new(RouteAttributes::from_route(&route));
             let region = Region::new(epoch, stored.mod_revision, route.created_at_ms, about);
-            self.nodes.insert_route(&home, &mut self.nodes.entry(home).or_default(), id, region);
+            self.nodes.insert_route(&home, &mut self.nodes.get_or_add(&home), id, region);
             if let Some((at, _)) = known
                 && let Some(mut entry) = self.nodes.get_mut(&at)
             {

@@ -93,7 +93,7 @@ impl Routes {
         let mut writes = vec![write];
         writes.push(Write {
             change: Change::Put {
-                key: self.writer.keys().region(child),
+                key: self.term.keys().region(child),
                 value: record::encode_route(&self.route_record(node, next, &created)),
             },
             expected_mod_revision: 0,
@@ -105,11 +105,11 @@ impl Routes {
         writes.extend(placement.iter().map(|change| self.followers.placement_write(change)));
         let change = event::region_split(node, (*region, child), next, &right, reason);
         let began = event::region_created(node, child, next, &format!("split off region {region}"));
-        writes.extend(self.writer.timeline_entry(vec![change, began]));
+        writes.extend(self.term.writer.timeline_entry(vec![change, began]));
         // The id counter must be the last write: `reconcile_region_counter` expects it there after a
         // conflict.
-        writes.push(sequence.raise_to(self.writer.keys(), child.0));
-        let revision = match self.writer.commit(writes).await {
+        writes.push(sequence.raise_to(self.term.keys(), child.0));
+        let revision = match self.term.writer.commit(writes).await {
             Ok(revision) => revision,
             Err(error) => {
                 if let CommitError::Conflict { found } = &error {
@@ -129,8 +129,8 @@ impl Routes {
             self.nodes.insert_route(node, &mut entry, child, created.with_epoch(next, revision));
         }
         placement.into_iter().for_each(|change| self.followers.apply_placement(change, revision));
-        self.metrics.regions.inc();
-        tracing::info!(term = %self.leadership.term(), %region, %child, %node, epoch = %next, reason, "region split");
+        self.term.metrics.regions.inc();
+        tracing::info!(term = %self.term.number(), %region, %child, %node, epoch = %next, reason, "region split");
         Ok((child, next))
     }
 
@@ -153,7 +153,7 @@ impl Routes {
         let RouteWrite { write, about } = self.range_write(left, next, range, Some(part))?;
         let revision = self.route_revision(right).ok_or(RelocateError::Moved(right.region))?;
         let gone = Write {
-            change: Change::Delete { key: self.writer.keys().region(right.region) },
+            change: Change::Delete { key: self.term.keys().region(right.region) },
             expected_mod_revision: revision,
         };
         let change = event::region_merged(node, (left.region, right.region), next, &right.range, reason);
@@ -164,8 +164,8 @@ impl Routes {
             &format!("merged with region {}", left.region),
         );
         let mut writes = vec![write, gone];
-        writes.extend(self.writer.timeline_entry(vec![change, ended]));
-        let revision = match self.writer.commit(writes).await {
+        writes.extend(self.term.writer.timeline_entry(vec![change, ended]));
+        let revision = match self.term.writer.commit(writes).await {
             Ok(revision) => revision,
             Err(error) => {
                 if let CommitError::Conflict { found } = &error {
@@ -178,11 +178,10 @@ impl Routes {
         self.apply_range_change(node, left.region, (next, revision), about);
         if let Some(mut entry) = self.nodes.get_mut(node) {
             self.nodes.remove_route(node, &mut entry, right.region);
-            entry.clear_failure(right.region);
         }
-        self.metrics.regions.dec();
+        self.term.metrics.regions.dec();
         tracing::info!(
-            term = %self.leadership.term(), region = %left.region, merged = %right.region, %node, epoch = %next, reason, "regions merged"
+            term = %self.term.number(), region = %left.region, merged = %right.region, %node, epoch = %next, reason, "regions merged"
         );
         Ok(next)
     }
@@ -205,7 +204,7 @@ impl Routes {
         let entry = self.nodes.get(&piece.node).ok_or_else(moved)?;
         let known = entry.regions.get(&piece.region).filter(|region| region.epoch == piece.epoch);
         let known = known.filter(|_| next > piece.epoch).ok_or_else(moved)?;
-        let about = self.route_attributes(&entry, (piece.region, next), &entry.storage);
+        let about = self.route_attributes(&entry, (piece.region, next), entry.storage.id());
         // The region has been granted a lease, so its previous split or merge is complete and `takes_over`
         // can be replaced.
         let source_served = takes_over.as_ref().and_then(|part| entry.served_of(RegionId(part.region_id)));
@@ -218,7 +217,7 @@ impl Routes {
             .with_range(&range);
         let region = known.with_attributes(Arc::clone(&about));
         let value = record::encode_route(&self.route_record(&piece.node, next, &region));
-        let change = Change::Put { key: self.writer.keys().region(piece.region), value };
+        let change = Change::Put { key: self.term.keys().region(piece.region), value };
         Ok(RouteWrite { write: Write { change, expected_mod_revision: region.revision }, about })
     }
 
@@ -231,15 +230,6 @@ impl Routes {
         about: Arc<RouteAttributes>,
     ) {
         let Some(mut entry) = self.nodes.get_mut(node) else { return };
-        // If the store replied late, the route may already be newer. Never lower its epoch.
-        if entry.regions.get(&region).is_some_and(|known| known.epoch < epoch) {
-            entry
-                .regions
-                .change(region, |known| *known = known.with_attributes(about).with_epoch(epoch, revision));
-            entry.clear_failure(region);
-            entry.unwritten.remove(&region);
-        }
-        // Send the new epochs with the next heartbeat response.
-        entry.openings.reset();
+        entry.regions.raise_epoch(region, (epoch, revision), about, false);
     }
 }

@@ -47,10 +47,10 @@ impl Routes {
         let counted = counter.and_then(|counter| record::decode::<CounterRecord>(counter).ok());
         let counted = counted.map_or(0, |counter| counter.value);
         let taken =
-            found.iter().flatten().filter_map(|record| self.writer.keys().parse_region(&record.key)).max();
+            found.iter().flatten().filter_map(|record| self.term.keys().parse_region(&record.key)).max();
         let taken = taken.map_or(0, |region| region.0);
         tracing::error!(
-            term = %self.leadership.term(), counted, taken, "the region id counter was changed in the store by another writer"
+            term = %self.term.number(), counted, taken, "the region id counter was changed in the store by another writer"
         );
         *sequence = RegionIdCounter { last: sequence.last.max(counted).max(taken), revision };
     }
@@ -62,7 +62,7 @@ impl Routes {
         let before = sequence.last.max(floor);
         let last = before.saturating_add(count);
         if last > sequence.last {
-            let committed = self.writer.commit(vec![sequence.raise_to(self.writer.keys(), last)]).await;
+            let committed = self.term.writer.commit(vec![sequence.raise_to(self.term.keys(), last)]).await;
             if let Err(CommitError::Conflict { found }) = &committed {
                 self.reconcile_region_counter(&mut sequence, found);
             }

@@ -5,11 +5,7 @@ use std::time::Duration;
 
 use dashmap::DashMap;
 use futures_util::future::try_join_all;
-use metasrv_core::failover::{ExitProof, Proof};
-use metasrv_core::id::{Fence, Incarnation, NodeKey, Term};
-use metasrv_core::incarnation::Holder;
-use metasrv_core::node_regions::NodeRegions;
-use metasrv_core::stats::EpochCache;
+use metasrv_core::id::{Fence, NodeKey};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{
     BalanceOrderRecord, FailoverOrderRecord, FencingRecord, KeyspaceRecord, NodeOrderRecord, ProcedureRecord,
@@ -26,7 +22,7 @@ use parking_lot::Mutex;
 use super::candidate::{Candidate, TakeoverError};
 use crate::followers::{Placement, PlacementTable};
 use crate::leader::UnreadableRecord;
-use crate::nodes::{Node, PastLeaseTracker, ProbeState};
+use crate::nodes::Node;
 use crate::routes::RegionIdCounter;
 
 /// Maximum time that a takeover waits for the mirror to see the term's first transaction. A watch normally
@@ -162,61 +158,19 @@ pub fn build_state(keys: &Keys, state: MirroredState) -> Result<LoadedState, Tak
     let placements = load_placements(keys, &state);
     let known: DashMap<NodeKey, Box<Node>> = DashMap::with_capacity(state.leases.len());
     for (key, held) in state.processes {
-        let process = Incarnation { epoch: held.value.node_epoch, nonce: held.value.incarnation_nonce };
-        let mut node = known.entry(key).or_default();
-        node.holder = Holder::recorded(process);
-        node.process = Some(process);
-        node.record_revision = held.revision;
-        node.load_locations(&held.value);
-        node.addr = held.value.addr;
-        node.directory_lock = held.value.directory_lock.map(Box::new);
-        node.storage = held.value.storage.into();
-        node.set_storage_instance(&held.value.storage_instance);
-        node.past_lease = PastLeaseTracker::inherited();
-        if !held.value.ended.is_empty() {
-            node.holder.certify_end(process);
-            node.exit_proof = Some(Box::new(ExitProof { ended: process, proof: Proof::Reaped }));
-        }
+        known.entry(key).or_default().inherit_process(&held.value, held.revision);
     }
     for record in &left_out {
         let Some((key, holder)) = record.placeholder_holder(keys) else { continue };
-        let mut node = known.entry(key).or_default();
-        (node.holder, node.record_revision) = (holder, record.revision);
+        known.entry(key).or_default().process.adopt_record(record.revision, Some(holder));
     }
     let mut lease_revisions = Vec::with_capacity(state.leases.len());
     for (key, held) in state.leases {
         lease_revisions.push((key, held.revision));
-        let mut node = known.entry(key).or_default();
-        node.addr = held.value.addr;
-        node.version = held.value.version.into();
-        node.hostname = held.value.hostname.into();
-        node.zone = held.value.zone;
-        node.host = held.value.host;
-        (node.weight, node.max_regions) = (held.value.weight, held.value.max_regions);
-        node.keyspaces.assign(&held.value.keyspaces);
-        node.port_has_tls = held.value.port_has_tls;
-        node.load_states(&held.value.served);
-        node.load_quarantined(&held.value.quarantined);
-        if held.value.port_was_reached || held.value.port_answers {
-            node.write_health.vitals.inherit_port();
-        }
-        // The lease record is written asynchronously, and may describe the port of an earlier process.
-        let is_current = node.holder.current().is_some_and(|process| process.epoch == held.value.node_epoch);
-        node.port =
-            if held.value.port_answers && is_current { ProbeState::Inherited } else { ProbeState::Unknown };
-        node.last_activity_ms = held.value.last_activity_ms;
-        node.lease_record_term = Term(held.value.term);
-        if node.process.is_none() {
-            node.process = Some(Incarnation { epoch: held.value.node_epoch, nonce: 0 });
-        }
-        if let Some(process) = node.process {
-            node.stats = EpochCache::inherited(process.epoch, key.id.0);
-        }
+        known.entry(key).or_default().inherit_lease(&key, held.value);
     }
     for (key, regions) in state.routes {
-        let mut node = known.entry(key).or_default();
-        node.regions = NodeRegions::from(regions);
-        node.refresh_missing_data();
+        known.entry(key).or_default().inherit_routes(regions);
     }
     // A corrupt fencing record may have allowed writes past the lease, so assume that fencing is on.
     let corrupt = left_out.iter().find(|record| record.key == keys.fencing());

@@ -4,13 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use metasrv_base::wire;
 use metasrv_core::guard::Rule;
 use metasrv_core::guard::switch::holds;
-use metasrv_core::id::{Fence, Term};
+use metasrv_core::id::{Fence, NodeKey, Term};
 use metasrv_core::lease::LeadershipLease;
 use metasrv_core::time::BootTime;
 use metasrv_core::timing::Timing;
 use metasrv_proto::admin::TermRecord;
+use metasrv_proto::meta::ResponseHeader;
 use metasrv_store::schema::terms::TakeoverWait;
 use metasrv_store::store::fenced::CommitError;
 use tokio::sync::watch;
@@ -63,30 +65,28 @@ impl Leadership {
         }
     }
 
-    /// Returns the term that this replica leads.
-    pub fn term(&self) -> Term {
-        self.term
+    readers! {
+        /// The term that this replica leads.
+        term: Term,
+        /// The id of the installation that the leader belongs to.
+        installation: u64,
+        /// The configured durations. Region leases can be longer: see [`Leadership::lease_lengths`].
+        timing: &Timing,
+        /// The lengths of this term's region leases.
+        lease_lengths: &LeaseLengths,
+        /// The fence: the election key that guards every write of this term.
+        fence: &Fence,
     }
 
-    /// Returns the id of the installation that the leader belongs to.
-    pub fn installation(&self) -> u64 {
-        self.installation
+    /// Returns the header of a response to `node`.
+    pub fn header(&self, node: &NodeKey) -> ResponseHeader {
+        wire::response_header(node, self.term(), self.installation())
     }
 
     /// Returns the record of the previous term, as read when this term began. The record exists however briefly
     /// its replica led.
     pub fn predecessor(&self) -> Option<&TermRecord> {
         self.predecessor.as_ref()
-    }
-
-    /// Returns the configured durations. Region leases can be longer: see [`Leadership::lease_lengths`].
-    pub fn timing(&self) -> &Timing {
-        &self.timing
-    }
-
-    /// Returns the lengths of this term's region leases.
-    pub fn lease_lengths(&self) -> &LeaseLengths {
-        &self.lease_lengths
     }
 
     /// Returns the length of the predecessor's leases, if it had lengthened them and they may still be valid.
@@ -137,11 +137,6 @@ impl Leadership {
     /// Returns whether the leader has stopped granting leases in order to hand over to another replica.
     pub fn is_handing_over(&self) -> bool {
         self.closing.load(Ordering::Acquire)
-    }
-
-    /// Returns the fence: the election key that guards every write of this term.
-    pub fn fence(&self) -> &Fence {
-        &self.fence
     }
 
     /// Returns the time at which all leases granted in earlier terms have expired.

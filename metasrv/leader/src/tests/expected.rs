@@ -9,16 +9,7 @@ use super::*;
 use crate::mailbox::Pushers;
 
 fn one_region(on: Option<u64>) -> NewRegions<'static> {
-    NewRegions {
-        cluster: ClusterId(0),
-        on: on.map(NodeId),
-        count: 1,
-        group: "",
-        reason: "a test",
-        ranges: &[],
-        zones: &[],
-        followers: 0,
-    }
+    NewRegions { on: on.map(NodeId), ..new_regions(1) }
 }
 
 fn send_heartbeat(leader: &Leader, id: u64) {

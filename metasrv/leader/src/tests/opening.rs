@@ -17,7 +17,7 @@ async fn only_the_recorded_process_is_told_to_open_regions() {
     for (epoch, standing) in [(7, ProcessStatus::Current), (8, ProcessStatus::Waiting)] {
         assert_eq!(identify(&leader, 1, epoch).await, standing);
         // Grant a lease, so that the next process has to wait for it to expire.
-        leader.leases().grant(&node(1), process(epoch), reported(1..2, 3));
+        grant(&leader, &node(1), process(epoch), reported(1..2, 3));
         let (sender, pushed) = flume::bounded(4);
         let _registered = pushers.register(node(1), process(epoch), sender);
         leader.opener().send_open_instruction(&mailbox, &node(1), &reported(1..2, 3));

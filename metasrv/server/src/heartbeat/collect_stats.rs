@@ -45,8 +45,8 @@ impl HeartbeatHandler for CollectStatsHandler {
         let has_sums = request.region_set.as_ref().is_some_and(|set| !set.complete);
         // For nine heartbeats out of ten, only the totals are kept.
         let keeps_regions = stat.is_partial
-            || match (context.leader, context.process) {
-                (Some(leader), Some(process)) => leader.nodes().keeps_region_stats(&context.node, process),
+            || match (&accumulator.node, context.process) {
+                (Some(node), Some(process)) => node.load.keeps_region_stats(process),
                 _ => true,
             };
         if keeps_regions {
@@ -83,9 +83,11 @@ impl HeartbeatHandler for CollectStatsHandler {
                 role: u32::try_from(region.role).unwrap_or(0),
             });
         }
-        if let (Some(leader), Some(process)) = (context.leader, context.process) {
+        if let (Some(leader), Some(process), Some(node)) =
+            (context.leader, context.process, &mut accumulator.node)
+        {
             let units = stat.rcus.saturating_add(stat.wcus);
-            leader.reports().record_loads(&context.node, process, units, &request.region_stats, context.now);
+            leader.reports().record_loads(node, process, units, &request.region_stats, context.now);
         }
         accumulator.stat = Some(stat);
         Ok(HandleControl::Continue)

@@ -15,6 +15,8 @@
 //! An instruction reply arrives as a heartbeat request without stats. The mailbox handler runs early, and the
 //! stats and lease handlers skip such a request.
 //!
+//! [`KeepLeaseHandler`] looks the node up and locks it, and the later handlers use that lock. They must not look up any node.
+//!
 //! A handler is synchronous: it does no I/O and does not wait. Store writes go to the write-behind queue.
 //! Decisions that need the store go to the leader's registrar.
 
@@ -26,8 +28,8 @@ use metasrv_control::ActiveLeader;
 use metasrv_core::id::{ClusterId, Incarnation, NodeId, NodeKey, Role, Term};
 use metasrv_core::stats::NodeStat;
 use metasrv_core::time::{BootTime, Clock};
-use metasrv_leader::FollowerReply;
 use metasrv_leader::mailbox::{HeartbeatMailbox, OPEN_REGIONS, Pushers};
+use metasrv_leader::{FollowerReply, LockedNode};
 use metasrv_proto::code;
 use metasrv_proto::meta::mailbox_message::Payload;
 use metasrv_proto::meta::{HeartbeatRequest, HeartbeatResponse, MailboxMessage, RegionLease, ResponseHeader};
@@ -77,7 +79,9 @@ impl LeaderHint for NoLeaderHint {
 
 /// The results that the handlers collect for one request. Converted into the response.
 #[derive(Default)]
-pub struct HeartbeatAccumulator {
+pub struct HeartbeatAccumulator<'a> {
+    /// The sender, once a heartbeat with its address has been recorded. Locked until the response is complete.
+    pub node: Option<LockedNode<'a>>,
     /// Header of the response. If it carries an error, the stream closes after the response.
     pub header: ResponseHeader,
     /// The node's stats, if the request carried any.
@@ -98,7 +102,7 @@ pub struct HeartbeatAccumulator {
     pub followers: FollowerReply,
 }
 
-impl HeartbeatAccumulator {
+impl HeartbeatAccumulator<'_> {
     fn into_response(self, sequence: u64) -> HeartbeatResponse {
         HeartbeatResponse {
             header: Some(self.header),
@@ -149,11 +153,11 @@ pub trait HeartbeatHandler: Send + Sync {
     ///
     /// # Errors
     /// A [`HandlerError`] closes this node's stream and affects no other.
-    fn handle(
+    fn handle<'a>(
         &self,
         request: &HeartbeatRequest,
-        context: &Context,
-        accumulator: &mut HeartbeatAccumulator,
+        context: &Context<'a>,
+        accumulator: &mut HeartbeatAccumulator<'a>,
     ) -> Result<HandleControl, HandlerError>;
 }
 
@@ -236,11 +240,7 @@ impl HeartbeatHandlerGroup {
     ) -> Result<HeartbeatResponse, HandlerError> {
         let mut accumulator = HeartbeatAccumulator::default();
         if let Some(leader) = context.leader {
-            accumulator.header = wire::response_header(
-                &context.node,
-                leader.leadership().term(),
-                leader.leadership().installation(),
-            );
+            accumulator.header = leader.leadership().header(&context.node);
         }
         for named in self.handlers.iter().filter(|named| named.handler.is_acceptable(context.node.role)) {
             if named.handler.handle(request, context, &mut accumulator)? == HandleControl::Done {
@@ -311,24 +311,24 @@ impl HeartbeatHandler for KeepLeaseHandler {
         true
     }
 
-    fn handle(
+    fn handle<'a>(
         &self,
         request: &HeartbeatRequest,
-        context: &Context,
-        _: &mut HeartbeatAccumulator,
+        context: &Context<'a>,
+        accumulator: &mut HeartbeatAccumulator<'a>,
     ) -> Result<HandleControl, HandlerError> {
         // A bare handshake or an instruction reply carries no address. The next stats request does.
         let (Some(leader), Some(peer)) = (context.leader, &request.peer) else {
             return Ok(HandleControl::Continue);
         };
-        leader.reports().on_heartbeat(
+        accumulator.node = Some(leader.reports().on_heartbeat(
             &context.node,
             context.process,
             &peer.addr,
             request.info.as_deref(),
             context.now,
             context.wall_ms,
-        );
+        ));
         Ok(HandleControl::Continue)
     }
 }
@@ -397,8 +397,8 @@ impl HeartbeatHandler for PersistStatsHandler {
         let (Some(leader), Some(process)) = (context.leader, context.process) else {
             return Ok(HandleControl::Continue);
         };
-        if let Some(stat) = accumulator.stat.take() {
-            leader.reports().persist_stat(&context.node, process, stat);
+        if let (Some(node), Some(stat)) = (&mut accumulator.node, accumulator.stat.take()) {
+            leader.reports().persist_stat(node, process, stat);
         }
         Ok(HandleControl::Continue)
     }
@@ -428,7 +428,7 @@ impl HeartbeatHandler for ProbeHandler {
             return Ok(HandleControl::Continue);
         }
         let anybody = NodeKey::datanode(ClusterId(0), NodeId(request.sequence));
-        if context.leader.as_ref().is_some_and(|leader| leader.nodes().try_get(&anybody).is_locked()) {
+        if context.leader.as_ref().is_some_and(|leader| leader.nodes().is_locked(&anybody)) {
             let why = "a shard of the node table is locked".to_owned();
             accumulator.header.error = Some(wire::error(code::STANDS_STILL, why));
         }

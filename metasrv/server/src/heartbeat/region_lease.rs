@@ -54,37 +54,37 @@ impl HeartbeatHandler for RegionLeaseHandler {
             return Ok(HandleControl::Continue);
         };
         // An instruction reply or a bare handshake has no region list to compare with the routes.
-        let has_report = request.mailbox_message.is_none() && request.peer.is_some();
-        if has_report {
-            let report = request.write_health.as_deref();
-            accumulator.health =
-                leader.nodes().record_write_health(&context.node, process, report, context.now);
-        }
-        if request.awaits_readiness || accumulator.health.is_readiness_withdrawn {
-            accumulator.not_ready = leader.nodes().readiness_obstacle(&context.node, process);
-        }
-        if !has_report {
+        let locked = accumulator.node.as_mut().filter(|_| request.mailbox_message.is_none());
+        let Some(node) = locked else {
+            if request.awaits_readiness {
+                let node = accumulator.node.take().or_else(|| leader.nodes().lock(&context.node));
+                accumulator.not_ready = leader.nodes().readiness_obstacle(node.as_deref(), process);
+            }
             return Ok(HandleControl::Continue);
+        };
+        let report = request.write_health.as_deref();
+        accumulator.health = leader.nodes().record_write_health(node, process, report, context.now);
+        if request.awaits_readiness || accumulator.health.is_readiness_withdrawn {
+            accumulator.not_ready = leader.nodes().readiness_obstacle(Some(node), process);
         }
         let (followers, is_handshake) = (request.follower_set.as_deref(), !request.capabilities.is_empty());
-        accumulator.followers =
-            leader.followers().record_followers(&context.node, process, followers, is_handshake);
+        accumulator.followers = leader.followers().record_followers(node, process, followers, is_handshake);
         if !request.given_up_regions.is_empty() {
-            leader.opener().record_given_up(&context.node, process, &request.given_up_regions);
+            leader.leases().record_given_up(node, process, &request.given_up_regions);
         }
         if !request.rewound_region_ids.is_empty() {
             leader.reports().record_rewound(&context.node, &request.rewound_region_ids);
         }
         if !request.served.is_empty() {
-            leader.reports().record_served(&context.node, process, &request.served);
+            leader.reports().record_served(node, process, &request.served);
         }
         if let Some(set) = &request.region_set {
             if set.complete {
                 context.metrics.region_lists.inc();
             } else if request.capabilities.contains(&Capability::DigestHandshake.into()) {
-                leader.leases().resume_set(&context.node, process, set);
+                leader.leases().resume_set(node, process, set);
             }
-            match leader.leases().grant_set(&context.node, process, set, &request.region_stats, context.now) {
+            match leader.leases().grant_set(node, process, set, &request.region_stats, context.now) {
                 SetGrant::DigestMismatch => tracing::warn!(
                     node = %context.node, count = set.count, listed = request.region_stats.len(),
                     "region digest does not match the listed regions; renewing their leases one by one"
@@ -101,14 +101,14 @@ impl HeartbeatHandler for RegionLeaseHandler {
                 }
             }
         }
-        leader.leases().record_watched_reports(&context.node, process, &request.region_stats, context.now);
+        leader.leases().record_watched_reports(node, process, &request.region_stats, context.now);
         let reported = request
             .region_stats
             .iter()
             .map(|stat| Reported { region: RegionId(stat.region_id), epoch: Epoch(stat.epoch) })
             .collect();
         let Some(ListGrant { renewed, closeable, to_open, lease, until_refused, storage_changed }) =
-            leader.leases().grant(&context.node, process, reported)
+            leader.leases().grant(node, process, reported)
         else {
             return Ok(check_leadership(context, accumulator));
         };
@@ -148,8 +148,8 @@ impl RegionLeaseHandler {
         context: &Context,
         accumulator: &mut HeartbeatAccumulator,
     ) {
-        let SetRenewal { count, except, revision, closeable, to_open, lease, until_refused, storage_changed } =
-            renewal;
+        let SetRenewal { count, except, revision, grant } = renewal;
+        let ListGrant { closeable, to_open, lease, until_refused, storage_changed, .. } = grant;
         let set = request.region_set.as_ref().map(|set| (set.digest, set.count, set.version));
         let (digest, stated, version) = set.unwrap_or_default();
         context.metrics.region_grants.inc_by(u64::try_from(count).unwrap_or(0));
@@ -176,11 +176,8 @@ impl RegionLeaseHandler {
         context: &Context,
         accumulator: &mut HeartbeatAccumulator,
     ) {
-        let targets = if to_open.is_empty() {
-            Vec::new()
-        } else {
-            leader.opener().opening_targets(&context.node, to_open)
-        };
+        let node = accumulator.node.as_ref().filter(|_| !to_open.is_empty());
+        let targets = node.map(|node| leader.opener().opening_targets(node, to_open)).unwrap_or_default();
         if targets.is_empty() {
             return;
         }

@@ -10,7 +10,7 @@ use metasrv_control::ActiveLeader;
 use metasrv_core::id::{Incarnation, NodeId, NodeKey, Role};
 use metasrv_core::time::BootTime;
 use metasrv_leader::mailbox::{PusherId, ReplacementReceiver};
-use metasrv_leader::{Handshake, Leader};
+use metasrv_leader::{Abilities, Handshake, Leader};
 use metasrv_proto::admin::{Capability, DirectoryLock};
 use metasrv_proto::meta::HeartbeatRequest;
 use prometheus::IntCounter;
@@ -65,16 +65,8 @@ pub struct StreamSession {
     pub has_catalog: bool,
     /// Whether the process can keep writing after its leases expire. `None` for an older version.
     pub writes_until_refused: Option<bool>,
-    /// Whether the node's storage rejects writes with an older epoch.
-    pub fences: bool,
-    /// Whether the node supports key ranges, and checks the key of each write.
-    pub takes_ranges: bool,
-    /// Whether the node can decline a split or merge.
-    pub checks_take_overs: bool,
-    /// Whether the node can list the regions in its storage.
-    pub lists_stored_regions: bool,
-    /// Whether the node supports followers.
-    pub takes_followers: bool,
+    /// The abilities that the process has declared.
+    pub abilities: Abilities,
     /// Whether the node can report a region's hottest key.
     pub reports_hot_keys: bool,
     /// The UDP renewal session, if the handshake response offered one.
@@ -143,11 +135,7 @@ impl StreamSession {
             is_bucket: false,
             has_catalog: false,
             writes_until_refused: None,
-            fences: false,
-            takes_ranges: false,
-            checks_take_overs: false,
-            lists_stored_regions: false,
-            takes_followers: false,
+            abilities: Abilities::default(),
             reports_hot_keys: false,
             lane: None,
             pusher: None,
@@ -181,7 +169,7 @@ impl StreamSession {
     /// Returns the epoch of the node's newest known process.
     pub fn newest_epoch(&self) -> Option<u64> {
         let known = self.leader.nodes().get(&self.node)?;
-        known.holder.newest().map(|process| process.epoch)
+        known.process.holder().newest().map(|process| process.epoch)
     }
 }
 
@@ -218,10 +206,10 @@ impl StreamSession {
     /// Notes the capabilities and the storage that a handshake reports.
     pub fn note_abilities(&mut self, request: &HeartbeatRequest) {
         let has = |capability: Capability| request.capabilities.contains(&i32::from(capability));
-        self.takes_ranges |= has(Capability::KeyRanges);
-        self.checks_take_overs |= has(Capability::ChecksTakeOvers);
-        self.lists_stored_regions |= has(Capability::ListsStoredRegions);
-        self.takes_followers |= has(Capability::Followers);
+        self.abilities.supports_ranges |= has(Capability::KeyRanges);
+        self.abilities.checks_take_overs |= has(Capability::ChecksTakeOvers);
+        self.abilities.lists_stored_regions |= has(Capability::ListsStoredRegions);
+        self.abilities.takes_followers |= has(Capability::Followers);
         self.reports_hot_keys |= has(Capability::HotKeys);
         self.has_catalog |= has(Capability::Catalog);
         if let Some(storage) = &request.storage {
@@ -230,7 +218,7 @@ impl StreamSession {
             self.location = storage.location.as_str().into();
             self.copy_of = storage.copy_of.as_str().into();
             self.writes_until_refused = storage.writes_until_refused;
-            self.fences = storage.fences && !storage.id.is_empty();
+            self.abilities.fences = storage.fences && !storage.id.is_empty();
             self.is_bucket = storage.is_bucket;
         }
         if let Some((info, peer)) = request.info.as_ref().zip(request.peer.as_ref()) {
@@ -247,11 +235,7 @@ impl StreamSession {
             storage: &self.storage,
             instance: &self.instance,
             writes_until_refused: self.writes_until_refused,
-            fences: self.fences,
-            supports_ranges: self.takes_ranges,
-            checks_take_overs: self.checks_take_overs,
-            lists_stored_regions: self.lists_stored_regions,
-            takes_followers: self.takes_followers,
+            abilities: self.abilities,
             reports_hot_keys: self.reports_hot_keys,
             location: &self.location,
             copy_of: &self.copy_of,

@@ -319,7 +319,7 @@ impl NodeStream {
             }
             session.wait_for_predecessor(process, &peer.addr).await?;
             session.note_abilities(request);
-            let is_unfenced = node.role == Role::Datanode && !session.fences;
+            let is_unfenced = node.role == Role::Datanode && !session.abilities.fences;
             if is_unfenced {
                 self.shared
                     .admit_unfenced(&session.leader, &session.storage)

@@ -104,11 +104,7 @@ fn superseded_response(session: &StreamSession, known: u64) -> HeartbeatResponse
         term = %session.leader.leadership().term(), node = %session.node, node_epoch = session.identity.process.map(|own| own.epoch),
         known, "process superseded by a newer one with the same node id; its leases are not renewed"
     );
-    let mut header = wire::response_header(
-        &session.node,
-        session.leader.leadership().term(),
-        session.leader.leadership().installation(),
-    );
+    let mut header = session.leader.leadership().header(&session.node);
     let why =
         format!("this process is superseded by a newer process of {:#} (node_epoch {known})", session.node);
     header.error = Some(meta::Error { known_node_epoch: known, ..wire::error(code::SUPERSEDED, why) });
@@ -121,11 +117,7 @@ pub fn stale_response(session: &StreamSession, known: u64) -> HeartbeatResponse 
     if session.was_current {
         return superseded_response(session, known);
     }
-    let mut header = wire::response_header(
-        &session.node,
-        session.leader.leadership().term(),
-        session.leader.leadership().installation(),
-    );
+    let mut header = session.leader.leadership().header(&session.node);
     let why = format!("a newer process of {:#} has already connected (node_epoch {known})", session.node);
     header.error = Some(meta::Error { known_node_epoch: known, ..wire::error(code::STALE_INCARNATION, why) });
     HeartbeatResponse { header: Some(header), ..HeartbeatResponse::default() }
@@ -133,8 +125,7 @@ pub fn stale_response(session: &StreamSession, known: u64) -> HeartbeatResponse 
 
 /// Builds the response that rejects a node from another installation.
 pub fn other_installation_response(node: &NodeKey, leader: &Leader, theirs: u64) -> HeartbeatResponse {
-    let mut header =
-        wire::response_header(node, leader.leadership().term(), leader.leadership().installation());
+    let mut header = leader.leadership().header(node);
     let why = format!(
         "header.installation: {node:#} belongs to installation {theirs:016x}, but this metasrv is installation {:016x}",
         leader.leadership().installation()

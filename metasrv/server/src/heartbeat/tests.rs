@@ -223,7 +223,7 @@ async fn an_embedders_error_or_panic_fails_only_that_heartbeat() {
         extensions: [("do".to_owned(), value.into())].into(),
         ..bench.steady.clone()
     };
-    let heard = || bench.leader.nodes().get(&node(1)).unwrap().heartbeat_count;
+    let heard = || bench.leader.nodes().get(&node(1)).unwrap().liveness.heartbeat_count();
     let before = heard();
     for (value, why) in [("fail", "x".repeat(512)), ("panic", "panicked: node 1 is odd".to_owned())] {
         let error = bench.try_answer(&with(value)).unwrap_err();

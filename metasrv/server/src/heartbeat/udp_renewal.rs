@@ -51,8 +51,8 @@ pub(super) fn offer_session(
     };
     let offer = shared.udp_secret.filter(|_| declares(Capability::RenewalLane)).zip(interval);
     let id = rand::random();
-    leader.nodes().get_mut(&node)?.udp_session =
-        offer.map(|(_, interval)| lane::Session { id, process, interval, sequence: 0 });
+    let started = offer.map(|(_, interval)| lane::Session { id, process, interval, sequence: 0 });
+    leader.leases().start_lane_session(&node, started)?;
     let (secret, interval) = offer?;
     let named = Datagram {
         cluster: node.cluster.0,

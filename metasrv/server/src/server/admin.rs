@@ -15,7 +15,7 @@ use metasrv_base::format::unknown_name;
 use metasrv_base::peer::PeerConnector;
 use metasrv_control::ActiveLeader;
 use metasrv_core::election::Leave;
-use metasrv_core::id::{ClusterId, NodeId, Role};
+use metasrv_core::id::{ClusterId, NodeId};
 use metasrv_leader::{CreateError, FencingMode, NewRegions};
 use metasrv_proto::admin::admin_server::Admin;
 use metasrv_proto::admin::replica_client::ReplicaClient;
@@ -190,11 +190,11 @@ impl AdminService {
     /// disconnected datanode counts only if it has regions.
     fn can_switch_fencing_on(&self, leader: &ActiveLeader) -> bool {
         let plan = leader.fencing().plan_fencing();
-        let mut datanodes = leader.nodes().iter().filter(|node| node.key().role == Role::Datanode);
+        let mut datanodes = leader.nodes().datanodes();
         plan.has_fencing
             && datanodes.all(|node| match self.shared.group.pushers().is_connected(node.key()) {
-                _ if plan.exempts(&node.storage) => true,
-                true => node.fences,
+                _ if plan.exempts(node.storage.id()) => true,
+                true => node.process.abilities().fences,
                 false => node.regions.is_empty(),
             })
     }

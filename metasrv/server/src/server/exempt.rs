@@ -20,7 +20,7 @@ impl ExemptRegions {
     pub fn of_leader(leader: &Leader) -> ExemptRegions {
         let (mut tally, fencing) = (ExemptTally::default(), leader.fencing());
         if !fencing.exempt_storages().is_empty() {
-            for node in leader.nodes().iter().filter(|node| fencing.is_exempt(&node.storage)) {
+            for node in leader.nodes().iter().filter(|node| fencing.is_exempt(node.storage.id())) {
                 node.regions.values().for_each(|region| tally.add(region));
             }
         }

@@ -51,8 +51,10 @@ impl FleetSampler {
             let now = leader.clock().now();
             let heard =
                 leader.nodes().iter().filter(|node| leader.nodes().contact(node, now) == Contact::Heard);
-            self.fleet =
-                Fleet::summed(FleetState::default(), heard.map(|node| node.throughput.rates_and_size()));
+            self.fleet = Fleet::summed(
+                FleetState::default(),
+                heard.map(|node| node.load.throughput().rates_and_size()),
+            );
         } else if counts != self.counts || self.nodes_age * NODES_PER_SECOND >= self.fleet.nodes.len() {
             let listed = nodes::list_nodes(&leader, shared.group.pushers(), PersistedNodeInfo::default())
                 .await
@@ -100,7 +102,7 @@ fn add_datanode_details(leader: &ActiveLeader, state: &mut NodeState, with_write
     let Some(listed) = state.node.as_mut().filter(|node| node.role == "datanode") else { return };
     let key = NodeKey::datanode(ClusterId(listed.cluster_id), NodeId(listed.node_id));
     let (Some(node), now) = (leader.nodes().get(&key), leader.clock().now()) else { return };
-    listed.persisted_term = node.lease_record_term.0;
+    listed.persisted_term = node.lease_record_term().0;
     let contact = leader.nodes().contact(&node, now);
     let name = match contact {
         Contact::Heard => "alive",
@@ -111,10 +113,12 @@ fn add_datanode_details(leader: &ActiveLeader, state: &mut NodeState, with_write
         Contact::Silent | Contact::Ended => "lost",
     };
     name.clone_into(&mut state.state);
-    state.silent_since_ms = if contact == Contact::Heard { 0 } else { node.last_activity_ms };
-    if let Some((region, failure)) = node.failures.keys().find_map(|id| Some((id, node.failure(*id)?))) {
+    state.silent_since_ms = if contact == Contact::Heard { 0 } else { node.liveness.last_activity_ms() };
+    if let Some((region, failure)) =
+        node.regions.failures().keys().find_map(|id| Some((id, node.regions.failure(*id)?)))
+    {
         state.failure = format!("cannot open region {region}: \"{}\"", failure.why);
-    } else if let Some(region) = node.without_data.first() {
+    } else if let Some(region) = node.regions.without_data().first() {
         state.failure = format!("cannot open region {region}: its data is in another storage");
     }
     if with_writers {

@@ -80,7 +80,7 @@ impl KeyspacesService {
         let is_connected = leader.nodes().iter().any(|node| {
             node.key().cluster == new.cluster
                 && node.is_sidecar(node.key())
-                && *node.storage == new.name
+                && **node.storage.id() == *new.name
                 && leader.nodes().is_alive(&node, now)
         });
         let recovery =

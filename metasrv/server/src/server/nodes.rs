@@ -81,13 +81,13 @@ pub async fn list_nodes(
         .iter()
         .map(|entry| {
             let key = *entry.key();
-            let process = entry.process.unwrap_or_default();
+            let process = entry.labels.sender().unwrap_or_default();
             let duty = duties.get(&key);
             // Health is tracked only for datanodes, because other roles hold no regions.
             let is_judged = key.role == Role::Datanode;
             let is_heard = leader.nodes().contact(&entry, now) == Contact::Heard;
             let [rcus_per_second, wcus_per_second, approximate_bytes] =
-                if is_heard { entry.throughput.rates_and_size() } else { [None; 3] };
+                if is_heard { entry.load.throughput().rates_and_size() } else { [None; 3] };
             let (mut assigned, reports) =
                 (leader.followers().placements().regions_on(&key), entry.follower_reports());
             assigned.retain(|region| !entry.regions.contains_key(region));
@@ -97,37 +97,37 @@ pub async fn list_nodes(
                 node_id: key.id.0,
                 cluster_id: key.cluster.0,
                 role: key.role.name().to_owned(),
-                addr: entry.addr.clone(),
+                addr: entry.labels.addr().to_owned(),
                 node_epoch: process.epoch,
                 incarnation_nonce: process.nonce,
                 connected: pushers.is_connected(&key),
-                last_activity_ms: entry.last_activity_ms,
+                last_activity_ms: entry.liveness.last_activity_ms(),
                 regions: as_u64(entry.regions.len()),
                 regions_writable: as_u64(count_writable(&entry, leader, now)),
                 persisted_stats: as_u64(stats.get(&key).copied().unwrap_or(0)),
-                version: entry.version.to_string(),
+                version: entry.labels.version().to_string(),
                 persisted_term: leases.get(&key).copied().unwrap_or(0),
-                hostname: entry.hostname.to_string(),
-                zone: entry.zone.clone(),
-                host: entry.host.clone(),
-                weight: entry.capacity(),
+                hostname: entry.labels.hostname().to_string(),
+                zone: entry.labels.zone().to_owned(),
+                host: entry.labels.host().to_owned(),
+                weight: entry.labels.capacity(),
                 health: match is_judged {
                     true => health_name(&leader.nodes().health(&entry, &listening, now)).to_owned(),
                     false => String::new(),
                 },
-                heartbeats: entry.heartbeat_count,
+                heartbeats: entry.liveness.heartbeat_count(),
                 duty: duty.map(NodeScheduling::name).unwrap_or_default().to_owned(),
                 restarting_ms: duty
                     .and_then(|duty| duty.restarting_until)
                     .map_or(0, |until| millis_until(until, now)),
-                storage: entry.storage.to_string(),
+                storage: entry.storage.id().to_string(),
                 rcus_per_second,
                 wcus_per_second,
                 approximate_bytes,
-                keyspaces: entry.keyspaces.clone(),
-                max_regions: entry.max_regions,
+                keyspaces: entry.labels.keyspaces().to_vec(),
+                max_regions: entry.labels.max_regions(),
                 fitness: if is_judged {
-                    entry.write_health.vitals.fitness().name().to_owned()
+                    entry.health.vitals().fitness().name().to_owned()
                 } else {
                     String::new()
                 },
@@ -136,11 +136,11 @@ pub async fn list_nodes(
                 problem: entry.describe_problems(),
                 followers: as_u64(assigned.len()),
                 followers_warm: as_u64(warm.count()),
-                follower_lag_ms: (is_heard && !reports.copies.is_empty()).then_some(reports.max_lag_ms),
-                takes_followers: entry.takes_followers == Some(true),
+                follower_lag_ms: (is_heard && !reports.copies().is_empty()).then_some(reports.max_lag_ms()),
+                takes_followers: entry.process.abilities().takes_followers,
                 port_probe: if is_judged { leader.port_probe_name(&entry) } else { "" }.to_owned(),
-                commit: String::clone(&entry.commit),
-                storage_is_bucket: entry.storage_info.is_bucket,
+                commit: entry.labels.commit().to_owned(),
+                storage_is_bucket: entry.storage.info().is_bucket,
             };
             (key, node)
         })
@@ -151,7 +151,7 @@ pub async fn list_nodes(
 
 /// Returns the result of a datanode's latest storage check, or an empty string if it reports none.
 fn storage_check_name(node: &Node) -> &'static str {
-    match node.write_health.vitals.checks().filter(|run| run.count > 0) {
+    match node.health.vitals().checks().filter(|run| run.count > 0) {
         Some(run) if run.failed => "failed",
         Some(_) => "passed",
         None => "",
@@ -210,9 +210,9 @@ pub fn describe_region(
 ) -> admin::Region {
     let writer = leader.leases().writer_of(node, RegionId(id), now);
     let writable = !writer.is_missing() && leader.nodes().is_writable(node, RegionId(id), now);
-    let state = match (writable, node.regions.granted_at(&RegionId(id)), node.openings.any_sent()) {
+    let state = match (writable, node.regions.granted_at(&RegionId(id)), node.regions.is_opening()) {
         (true, ..) => "leased",
-        _ if node.lacks_data_of(RegionId(id)) => "without_data",
+        _ if node.regions.lacks_data_of(RegionId(id)) => "without_data",
         _ if leader.nodes().is_leased(node, RegionId(id), now) => "silent",
         (false, Some(_), _) => "expired",
         (false, None, true) => "opening",
@@ -223,7 +223,7 @@ pub fn describe_region(
         region_id: id,
         cluster_id: key.cluster.0,
         node_id: key.id.0,
-        node_addr: node.addr.clone(),
+        node_addr: node.labels.addr().to_owned(),
         node_name: node.sidecar_name().unwrap_or_default(),
         epoch: region.epoch.0,
         writable,
@@ -232,12 +232,12 @@ pub fn describe_region(
         reason: region.attributes.reason.clone(),
         group: region.group().map(|group| (**group).to_owned()).unwrap_or_default(),
         storage: node.storage_of(RegionId(id)).to_owned(),
-        failure: node.failure(RegionId(id)).map(|failure| failure.why.clone()).unwrap_or_default(),
+        failure: node.regions.failure(RegionId(id)).map(|failure| failure.why.clone()).unwrap_or_default(),
         range: region.range().map(|range| range.unpack()),
         load: region.range().and(rates).map(|rates| rates.total()),
         reads_per_second: rates.map(|rates| rates.reads),
         writes_per_second: rates.map(|rates| rates.writes),
-        bytes: region.range().map(|_| node.loads.get(RegionId(id)).bytes),
+        bytes: region.range().map(|_| node.load.by_region().get(RegionId(id)).bytes),
         writer: writer.name().to_owned(),
         pinned: region.attributes.pinned,
         wanted_followers: leader.wanted_followers(RegionId(id), region),

@@ -204,7 +204,7 @@ impl Recoverer {
         }
         let (now, nodes) = (leader.clock().now(), leader.nodes());
         let live = || nodes.iter().filter(|entry| nodes.is_alive(entry, now));
-        let storages: BTreeSet<Arc<str>> = live().map(|entry| Arc::clone(&entry.storage)).collect();
+        let storages: BTreeSet<Arc<str>> = live().map(|entry| Arc::clone(entry.storage.id())).collect();
         let (mut opening, mut closed) = (0_usize, BTreeMap::new());
         for entry in live() {
             for (id, route) in entry.regions.iter().filter(|(id, _)| !nodes.is_leased(&entry, **id, now)) {
@@ -213,9 +213,9 @@ impl Recoverer {
                     Some(why) => drop(closed.insert(*id, why)),
                     None if route.awaits_recovery() => {}
                     // A region moves by itself from a datanode that still runs on the former storage.
-                    None if entry.lacks_data_of(*id)
+                    None if entry.regions.lacks_data_of(*id)
                         && !(is_own && storages.contains(entry.storage_of(*id))) => {}
-                    None if entry.failure(*id).is_some() && !is_own => {}
+                    None if entry.regions.failure(*id).is_some() && !is_own => {}
                     None => opening = opening.saturating_add(1),
                 }
             }
@@ -323,14 +323,15 @@ fn why_closed(leader: &ActiveLeader, node: &Node, region: RegionId, is_own: bool
     let known = status
         .behind
         .get(&region)
-        .filter(|_| !node.lacks_data_of(region))
+        .filter(|_| !node.regions.lacks_data_of(region))
         .or(status.held.get(&region))
         .cloned();
     drop(status);
     let now = leader.clock().now();
     let quarantined = || leader.quarantine().quarantined(node, region, now).map(|it| it.describe(now));
-    let failing =
-        || Some(node.failure(region).filter(|it| now.since(it.since) > OPEN_TIMEOUT)?.why.to_string());
+    let failing = || {
+        Some(node.regions.failure(region).filter(|it| now.since(it.since) > OPEN_TIMEOUT)?.why.to_string())
+    };
     known.or_else(|| is_own.then(|| quarantined().or_else(failing)).flatten())
 }
 

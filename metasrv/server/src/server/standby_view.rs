@@ -141,7 +141,7 @@ struct StoredNodes {
 impl StoredNodes {
     fn to_list(&self) -> Vec<admin::Node> {
         let nodes = self.nodes.iter().map(|(key, node)| {
-            let process = node.process.unwrap_or_default();
+            let process = node.labels.sender().unwrap_or_default();
             let is_datanode = key.role == Role::Datanode;
             let restarting_ms =
                 self.operator_setting(key).map_or(0, |order| match order.restarting_left_ms {
@@ -153,26 +153,26 @@ impl StoredNodes {
                 node_id: key.id.0,
                 cluster_id: key.cluster.0,
                 role: key.role.name().to_owned(),
-                addr: node.addr.clone(),
+                addr: node.labels.addr().to_owned(),
                 node_epoch: process.epoch,
                 incarnation_nonce: process.nonce,
                 connected: false,
-                last_activity_ms: node.last_activity_ms,
+                last_activity_ms: node.liveness.last_activity_ms(),
                 regions: self.regions.get(key).copied().unwrap_or_default(),
                 regions_writable: 0,
                 persisted_stats: 0,
-                version: node.version.to_string(),
-                persisted_term: node.lease_record_term.0,
-                hostname: node.hostname.to_string(),
-                zone: node.zone.clone(),
-                host: node.host.clone(),
-                weight: node.capacity(),
-                max_regions: node.max_regions,
+                version: node.labels.version().to_string(),
+                persisted_term: node.lease_record_term().0,
+                hostname: node.labels.hostname().to_string(),
+                zone: node.labels.zone().to_owned(),
+                host: node.labels.host().to_owned(),
+                weight: node.labels.capacity(),
+                max_regions: node.labels.max_regions(),
                 health: if is_datanode { UNKNOWN.to_owned() } else { String::new() },
                 duty: if is_datanode { self.duty(key).to_owned() } else { String::new() },
                 heartbeats: 0,
                 restarting_ms,
-                storage: node.storage.to_string(),
+                storage: node.storage.id().to_string(),
                 ..admin::Node::default()
             }
         });

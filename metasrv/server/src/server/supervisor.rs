@@ -103,7 +103,7 @@ impl SupervisorService {
             .confirm_exit(&node, request.incarnation_nonce, &how)
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
-        let recorded = leader.nodes().get(&node).and_then(|entry| entry.holder.current());
+        let recorded = leader.nodes().get(&node).and_then(|entry| entry.process.current());
         let newer_is_known =
             ended.is_none() && recorded.is_some_and(|recorded| recorded.epoch > request.node_epoch);
         Ok(CertifyEndResponse { term: leader.leadership().term().0, newer_is_known })
@@ -121,7 +121,10 @@ impl SupervisorService {
 
 /// Returns the keyspace of a sidecar whose application has exited without being asked to, if that keyspace exists.
 fn crashed_keyspace(leader: &ActiveLeader, node: &NodeKey, crash: &CertifyCrashRequest) -> Option<String> {
-    let known = leader.nodes().get(node).map(|it| (it.storage.to_string(), it.is_leaving || it.is_dead()));
+    let known = leader
+        .nodes()
+        .get(node)
+        .map(|it| (it.storage.id().to_string(), it.process.is_leaving() || it.is_dead()));
     let keyspace = match known {
         _ if crash.why.is_empty() && !crash.keyspace.is_empty() => return None,
         Some((storage, has_ended)) if !storage.is_empty() => (!has_ended).then_some(storage)?,
@@ -136,9 +139,7 @@ async fn apply_leave(shared: &ReplicaState, request: &LeaveRequest) -> Result<Le
     let leader = leader_for_installation(shared, request.installation)?;
     let node = NodeKey::datanode(ClusterId(request.cluster_id), NodeId(request.node_id));
     let term = leader.leadership().term().0;
-    if let Some(mut entry) = leader.nodes().get_mut(&node) {
-        entry.is_leaving |= entry.holder.current().is_some_and(|it| it.nonce == request.incarnation_nonce);
-    }
+    leader.registrar().announce_leave(&node, request.incarnation_nonce);
     if request.writes_ended {
         let how = "graceful shutdown, with all writes finished";
         let ended = leader.registrar().confirm_exit(&node, request.incarnation_nonce, how).await;

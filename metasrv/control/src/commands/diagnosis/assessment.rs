@@ -8,12 +8,12 @@ use metasrv_core::health_verdict::{Verdict, WriterCounts};
 use metasrv_core::id::{NodeKey, RegionId};
 use metasrv_core::procedure::Kind as ProcedureKind;
 use metasrv_core::time::BootTime;
+use metasrv_leader::Leader;
 use metasrv_proto::admin::Assessment;
 
 use super::causes::{self, Scope};
 use crate::context::Context;
 use crate::state::{CachedAssessment, ControlState};
-use metasrv_leader::Node;
 
 /// Lifetime of a cached assessment, per node and region that it examined. Counting thus takes a hundredth of
 /// the control loop's time. In a small fleet the cache expires so fast that a script never sees a result from
@@ -30,22 +30,11 @@ pub fn assess(state: &mut ControlState, now: BootTime) -> Assessment {
     if now < cached.expires_at && cached.settings_version == settings_version {
         return cached.value.clone();
     }
-    let (mut census, mut steps) = (WriterCounts::default(), 0_usize);
-    let mut faults: Vec<(bool, NodeKey, RegionId)> = Vec::new();
-    for mut entry in cx.leader.nodes().iter_mut() {
-        let key = *entry.key();
-        let Node { taken_over, regions, .. } = &mut **entry;
-        if !taken_over.is_empty() {
-            taken_over.retain(|id, _| {
-                cx.claims.has(ProcedureKind::Failover, *id)
-                    || (regions.contains_key(id) && regions.granted_at(id).is_none())
-            });
-        }
-        let restarts = cx.settings.restarts_until(&key, now).is_some();
-        let (missing, examined) = cx.leader.leases().count_writers(&mut entry, restarts, &mut census, now);
-        faults.extend(missing.map(|region| (restarts, key, region)));
-        steps = steps.saturating_add(examined).saturating_add(1);
-    }
+    let (mut census, mut faults) = (WriterCounts::default(), Vec::new());
+    let restarts = |node: &NodeKey| cx.settings.restarts_until(node, now).is_some();
+    let is_failing_over = |region| cx.claims.has(ProcedureKind::Failover, region);
+    let found = |node, region| faults.push((restarts(&node), node, region));
+    let steps = cx.leader.leases().count_writers(&mut census, restarts, is_failing_over, found, now);
     let assessment = describe(cx, &census, faults, Scope::Datanode, now);
     let ttl = CACHE_TTL_PER_ITEM.saturating_mul(u32::try_from(steps).unwrap_or(u32::MAX)).min(MAX_CACHE_TTL);
     let ttl = ttl.max(cx.walk_gap() * 2);
@@ -68,7 +57,7 @@ pub(super) fn describe(
     Assessment {
         verdict: census.verdict.name().to_owned(),
         since_ms: 0,
-        summary: summary(cx, census, now),
+        summary: summary(&cx.leader, census, now),
         regions_confirmed: census.confirmed,
         regions_unconfirmed: census.unconfirmed,
         regions_in_doubt: census.in_doubt,
@@ -77,20 +66,20 @@ pub(super) fn describe(
     }
 }
 
-fn summary(cx: &Context, census: &WriterCounts, now: BootTime) -> String {
+fn summary(leader: &Leader, census: &WriterCounts, now: BootTime) -> String {
     let (missing, all) = (census.missing(), format_count(census.regions, "region"));
     let inflect = |count, one, several| if count == 1 { one } else { several };
     match census.verdict {
         Verdict::Healthy if census.regions == 0 => "there are no regions yet".to_owned(),
         Verdict::Healthy => "every region has a writer".to_owned(),
         Verdict::Settling if census.unconfirmed > 0 => {
-            let led = cx.leader.nodes().silence_clock().elapsed(now);
+            let led = leader.nodes().silence_clock().elapsed(now);
             format!(
                 "the leader was elected {} ago, and has not confirmed the writers of {} of {all} yet. Their earlier \
                  leases last at most another {}",
                 format_duration(led),
                 census.unconfirmed,
-                format_duration(cx.leader.nodes().silence_clock().lease().saturating_sub(led)),
+                format_duration(leader.nodes().silence_clock().lease().saturating_sub(led)),
             )
         }
         Verdict::Settling => format!(

@@ -13,7 +13,7 @@ use metasrv_core::health_verdict::Contact;
 use metasrv_core::id::{NodeKey, RegionId};
 use metasrv_core::pool::PoolKey;
 use metasrv_core::time::BootTime;
-use metasrv_leader::Node;
+use metasrv_leader::{Leader, Node};
 use metasrv_proto::admin::Cause;
 
 use super::faults::{Absence, Fault, FaultKind};
@@ -65,15 +65,15 @@ pub fn for_regions(
     let Diagnosis { mut faults, held_pools, is_held, awaits_old_leases, targets, quarantined, .. } =
         diagnosis;
     faults.sort_by_key(|fault| matches!(fault.kind, FaultKind::EvacuationHeld { .. }));
-    let holds = failover_holds(cx, cx.worst_pool(|pool| held_pools.contains(pool)), false, now);
+    let holds = failover_holds(cx, cx.pools.worst(|pool| held_pools.contains(pool)), false, now);
     let holds = holds.into_iter().filter(|_| is_held);
     let faults = quarantined.into_cause(now).into_iter().chain(faults.into_iter().map(Fault::into_cause));
-    let wait = awaits_old_leases.then(|| unrecorded_leases(cx, now));
+    let wait = awaits_old_leases.then(|| unrecorded_leases(&cx.leader, now));
     faults.chain(wait).chain(holds).chain(targets.into_causes()).collect()
 }
 
-fn unrecorded_leases(cx: &Context, now: BootTime) -> Cause {
-    let left = format_duration(cx.leader.leadership().unrecorded_leases_remaining(now));
+fn unrecorded_leases(leader: &Leader, now: BootTime) -> Cause {
+    let left = format_duration(leader.leadership().unrecorded_leases_remaining(now));
     let text = format!(
         "the metadata was restored, and earlier leases that it does not record may last another {left}"
     );
@@ -101,7 +101,7 @@ struct Diagnosis<'a> {
 impl Diagnosis<'_> {
     fn examine(&mut self, key: &NodeKey, node: &Node, region: RegionId) {
         let (cx, now) = (self.cx, self.now);
-        let regions = self.in_scope(region, node.failures.keys().copied());
+        let regions = self.in_scope(region, node.regions.failures().keys().copied());
         self.quarantined.collect(&cx.leader, node, regions, now);
         let fault = if cx.leader.nodes().contact(node, now) != Contact::Heard {
             self.restart(key, node, region).unwrap_or_else(|| self.absence(key, node, region))
@@ -109,7 +109,7 @@ impl Diagnosis<'_> {
             self.awaits_old_leases = true;
             return;
         } else if node.regions.get(&region).is_some_and(|route| route.awaits_recovery()) {
-            restore_fault(cx, key, region)
+            restore_fault(&cx.leader, key, region)
         } else if self.quarantined.contains(region) && !node.is_in_doubt(region) {
             return;
         } else if let Some(fault) =
@@ -175,12 +175,13 @@ impl Diagnosis<'_> {
     /// Examines a datanode that sends no heartbeats.
     fn absence(&mut self, key: &NodeKey, node: &Node, region: RegionId) -> Fault {
         let (cx, now) = (self.cx, self.now);
-        let (leader, silence) = (&cx.leader, presence::silence(cx, node, now));
-        let leased_for = match node.is_dead() || leader.fencing().is_relied_on_for(&node.storage) {
+        let (leader, silence) = (&cx.leader, presence::silence(&cx.leader, node, now));
+        let leased_for = match node.is_dead() || leader.fencing().is_relied_on_for(node.storage.id()) {
             true => Duration::ZERO,
             false => {
                 let own = node
-                    .holder
+                    .process
+                    .holder()
                     .last_grant()
                     .map_or(now, |at| at + leader.leadership().lease_lengths().grant_wait());
                 own.max(leader.leadership().old_leases_expired_at()).since(now)
@@ -193,23 +194,22 @@ impl Diagnosis<'_> {
             Some(_) => (Source::CannotStart, Absence::CannotStart),
             None => (Source::Absent, Absence::of_node(node)),
         };
-        let (kind, left) =
-            if start_failure.is_none() && !is_lost && node.holder.newest() != node.holder.current() {
-                (FaultKind::Restarted, Some(leased_for))
-            } else {
-                let is_held = self.holds_apply(key, node);
-                self.is_held |= is_held;
-                self.held_pools.extend(is_held.then(|| node.pool(key)));
-                let can_store = leader.metrics().store_out_of_space.get() == 0
-                    && !leader.metrics().found.has(Kind::FailoverRejected, "", now);
-                let regions = self.in_scope(region, node.regions.keys().copied());
-                let moves = self.targets.check(cx, (key, node), regions, source) && !is_held && can_store;
-                let waited_for =
-                    if is_lost || node.is_dead() { silence } else { leader.nodes().silence_clock().lease() };
-                let left = waited_for.saturating_sub(silence).max(leased_for);
-                let sidecar_of = node.sidecar_keyspace(key);
-                (FaultKind::Absent { absence, moves, sidecar_of }, moves.then_some(left))
-            };
+        let (kind, left) = if start_failure.is_none() && !is_lost && node.process.has_successor() {
+            (FaultKind::Restarted, Some(leased_for))
+        } else {
+            let is_held = self.holds_apply(key, node);
+            self.is_held |= is_held;
+            self.held_pools.extend(is_held.then(|| node.pool(key)));
+            let can_store = leader.metrics().store_out_of_space.get() == 0
+                && !leader.metrics().found.has(Kind::FailoverRejected, "", now);
+            let regions = self.in_scope(region, node.regions.keys().copied());
+            let moves = self.targets.check(cx, (key, node), regions, source) && !is_held && can_store;
+            let waited_for =
+                if is_lost || node.is_dead() { silence } else { leader.nodes().silence_clock().lease() };
+            let left = waited_for.saturating_sub(silence).max(leased_for);
+            let sidecar_of = node.sidecar_keyspace(key);
+            (FaultKind::Absent { absence, moves, sidecar_of }, moves.then_some(left))
+        };
         let fault = Fault::new(kind, key, start_failure.unwrap_or_else(|| describe_node(key, node)));
         Fault { regions: node.regions.len(), lasted: Some(silence), left, ..fault }
     }
@@ -224,7 +224,7 @@ impl Diagnosis<'_> {
             self.is_held |= is_in_maintenance
                 && matches!(guard.kind, FaultKind::EvacuationHeld { can_override: true, .. });
             self.add(guard);
-        } else if impairment::may_leave(self.cx, key) {
+        } else if impairment::may_leave(&self.cx.impairment, key) {
             self.is_held |= self.holds_exited;
             if self.cx.impairment.stranded.contains(key) {
                 self.targets.record_stranded(self.cx, key, node);
@@ -236,22 +236,23 @@ impl Diagnosis<'_> {
     fn open_failure(&mut self, key: &NodeKey, node: &Node, region: RegionId) -> Fault {
         let (cx, now) = (self.cx, self.now);
         if let Some(why) =
-            cx.leader.recovery().status().behind.get(&region).filter(|_| !node.lacks_data_of(region))
+            cx.leader.recovery().status().behind.get(&region).filter(|_| !node.regions.lacks_data_of(region))
         {
-            let text = format!("region {region} stays closed on {}: {why}", node.storage_name());
+            let text = format!("region {region} stays closed on {}: {why}", node.storage.name());
             return Fault::new(FaultKind::StorageBehind, key, text);
         }
-        let lacks_data = node.lacks_data_of(region) && node.failure(region).is_none();
+        let lacks_data = node.regions.lacks_data_of(region) && node.regions.failure(region).is_none();
         let mut moves = false;
-        if node.unserved_reason(region).is_some() {
+        if node.regions.unserved_reason(region).is_some() {
             let source = if lacks_data { Source::LacksData } else { Source::FailsToOpen };
-            let same = node.unserved_regions().filter(|other| node.lacks_data_of(*other) == lacks_data);
+            let same =
+                node.regions.unserved_regions().filter(|id| node.regions.lacks_data_of(*id) == lacks_data);
             let has_target = self.targets.check(cx, (key, node), self.in_scope(region, same), source);
             // Accepting a loss works while failovers are held.
             self.is_held |= self.holds_exited && (has_target || !lacks_data);
             moves = has_target && !self.holds_exited;
         }
-        let (kind, why, since) = if let Some(failure) = node.failure(region) {
+        let (kind, why, since) = if let Some(failure) = node.regions.failure(region) {
             let (attempts, ago) =
                 (format_count(failure.count, "attempt"), format_duration(now.since(failure.last)));
             let next = self.targets.peek(cx, key, node, region).filter(|_| !self.holds_exited);
@@ -259,11 +260,11 @@ impl Diagnosis<'_> {
             let why = format!("\"{}\" ({attempts}, the last {ago} ago){next}", failure.why);
             (FaultKind::OpenFails, why, Some(failure.since))
         } else if lacks_data {
-            let (needed, own) = (node.storage_name_of(region), node.storage_name());
-            let copy = if node.storage_info.copy_of.is_empty() { "" } else { ", which is a copy" };
+            let (needed, own) = (node.storage_name_of(region), node.storage.name());
+            let copy = if node.storage.info().copy_of.is_empty() { "" } else { ", which is a copy" };
             let why = format!("the data is in {needed}, but the datanode has {own}{copy}");
             (FaultKind::LacksData { moves }, why, None)
-        } else if let Some(from) = node.taken_over.get(&region).filter(|from| *from != key) {
+        } else if let Some(from) = node.regions.taken_over().get(&region).filter(|from| *from != key) {
             return Fault {
                 left: Some(Duration::ZERO),
                 ..Fault::new(
@@ -273,7 +274,7 @@ impl Diagnosis<'_> {
                 )
             };
         } else {
-            let since = node.in_transition_since.map_or(now, |(_, since)| since);
+            let since = node.regions.in_transition().map_or(now, |(_, since)| since);
             let waited = format_duration(now.since(since));
             let why = format!("the datanode has reported neither success nor an error for {waited}");
             (FaultKind::OpenFails, why, Some(since))
@@ -294,8 +295,8 @@ impl Diagnosis<'_> {
 }
 
 /// Returns the fault of a region that waits for the recovery after a restore.
-fn restore_fault(cx: &Context, key: &NodeKey, region: RegionId) -> Fault {
-    let status = cx.leader.recovery().status();
+fn restore_fault(leader: &Leader, key: &NodeKey, region: RegionId) -> Fault {
+    let status = leader.recovery().status();
     if let Some(why) = status.held.get(&region) {
         let text = match status.held.len() {
             1 => format!("region {region} is held after a restore: {why}"),

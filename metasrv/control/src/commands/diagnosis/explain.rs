@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 use metasrv_base::format::{format_count, format_duration};
 use metasrv_core::detector::Health;
-use metasrv_core::failover::{BlockReason, LostNode, Situation, plan_with_followers};
+use metasrv_core::failover::{BlockReason, Situation, plan_with_followers};
 use metasrv_core::failover_brake::PauseReason;
 use metasrv_core::follower::FollowerState;
 use metasrv_core::id::{NodeId, NodeKey, RegionId};
@@ -31,9 +31,10 @@ use super::holds::failover_holds;
 use super::wording::name_nodes;
 use crate::context::Context;
 use crate::context::view::{self, RegionSnapshot};
+use crate::failover::LostNodeSnapshot;
 use crate::procedures::migration::TargetChooser;
 use crate::procedures::runner::ProcedureRunner;
-use metasrv_leader::{ControlError, Node};
+use metasrv_leader::{ControlError, Leader, Node};
 
 /// Explains a region. The caller adds the region's events, which are in the store.
 pub fn region(
@@ -144,8 +145,10 @@ fn verdict(
         return waits;
     }
     let Some(entry) = cx.leader.nodes().get(node) else { return format!("the leader does not know {name}") };
-    let Some(known) = entry.regions.get(&region) else { return format!("{name} no longer holds the region") };
-    let mut verdict = describe_lease(cx, &entry, known, region, node, now);
+    let Some(known) = entry.regions.get(&region) else {
+        return format!("{name} no longer holds the region");
+    };
+    let mut verdict = describe_lease(&cx.leader, &entry, known, region, node, now);
     let problems = entry.describe_problems();
     if !problems.is_empty() {
         verdict.push_str(&format!(". However, {problems}"));
@@ -177,8 +180,8 @@ fn describe_failover(
     groups: &BTreeMap<String, Group>,
     now: BootTime,
 ) -> Option<String> {
-    let unserved = cx.leader.nodes().get(node).and_then(|entry| entry.unserved_reason(region));
-    if !cx.lost_nodes.contains(node) && unserved.is_none() {
+    let unserved = cx.leader.nodes().get(node).and_then(|entry| entry.regions.unserved_reason(region));
+    if !cx.pools.lost().any(|lost| lost == *node) && unserved.is_none() {
         return None;
     }
     if cx.settings.maintenance() {
@@ -188,20 +191,14 @@ fn describe_failover(
     let entry = cx.leader.nodes().get(node)?;
     let snapshot = RegionSnapshot::from_route(&cx.leader, &entry, region, entry.regions.get(&region)?);
     let held = [snapshot.as_plan_input()];
-    let gone = [LostNode {
-        node: node.id,
-        health: cx.leader.nodes().health(&entry, &cx.leader.nodes().silence_clock(), now),
-        holder: entry.holder.current(),
-        certificate: entry.exit_proof.as_deref().copied(),
-        regions: &held,
-    }];
+    let gone = [LostNodeSnapshot::new(&cx.leader, node, &entry, Vec::new(), now).as_plan_input(&held)];
     let verdict = cx.brake_decision(Some(&entry.pool(node)), now);
     let restarting = cx.settings.restarting_nodes(node.cluster, now);
     let situation = Situation {
         gone: &gone,
         grant_wait: cx.leader.leadership().lease_lengths().grant_wait(),
         old_leases_expired_at: cx.leader.leadership().old_leases_expired_at(),
-        storages_refuse: cx.leader.fencing().is_relied_on_for(&entry.storage),
+        storages_refuse: cx.leader.fencing().is_relied_on_for(entry.storage.id()),
         verdict: &verdict,
         restarting: &restarting,
         candidates,
@@ -223,7 +220,7 @@ fn describe_failover(
     if let Some(unserved) = unserved {
         verdict.push_str(&format!("; {unserved}"));
     }
-    if let Some(failure) = entry.failure(region) {
+    if let Some(failure) = entry.regions.failure(region) {
         verdict.push_str(&format!(": {}", failure.why));
     }
     Some(verdict)
@@ -231,7 +228,7 @@ fn describe_failover(
 
 /// Describes the lease of a region whose datanode is not lost.
 fn describe_lease(
-    cx: &Context,
+    leader: &Leader,
     entry: &Node,
     known: &Region,
     region: RegionId,
@@ -245,14 +242,14 @@ fn describe_lease(
         );
     }
     match entry.regions.granted_at(&region).map(|at| format_duration(now.since(at))) {
-        Some(ago) if cx.leader.nodes().is_writable(entry, region, now) => {
+        Some(ago) if leader.nodes().is_writable(entry, region, now) => {
             format!("{name} holds the region under epoch {epoch}, with a lease that was renewed {ago} ago")
         }
         Some(ago) => {
             format!("{name} last renewed the region's lease {ago} ago, and has not requested a renewal since")
         }
-        None if entry.openings.any_sent() => {
-            let why = entry.failure(region).map_or_else(String::new, |failure| {
+        None if entry.regions.is_opening() => {
+            let why = entry.regions.failure(region).map_or_else(String::new, |failure| {
                 format!(". {} failed: {}", format_count(failure.count, "attempt"), failure.why)
             });
             format!(

@@ -31,7 +31,7 @@ pub enum Absence {
 impl Absence {
     /// Classifies a datanode that sends no heartbeats.
     pub fn of_node(node: &Node) -> Absence {
-        match node.port {
+        match node.liveness.port() {
             _ if node.has_left() => Absence::ShutDown,
             _ if node.is_dead() => Absence::Exited,
             ProbeState::Refusing(_) => Absence::PortRefuses,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use metasrv_base::conditions::Kind;
 use metasrv_core::health_verdict::{Contact, WriterCounts};
-use metasrv_core::id::{NodeKey, RegionId, Role};
+use metasrv_core::id::{NodeKey, RegionId};
 use metasrv_core::placement::serves;
 use metasrv_core::pool::PoolKey;
 use metasrv_core::time::BootTime;
@@ -25,8 +25,9 @@ pub fn assess(
     let leader = &cx.leader;
     let id = leader.keyspaces().ready_keyspaces().iter().find(|(_, it)| it.name == name).map(|(id, _)| *id);
     let is_own = |route: &Region| route.range().is_some_and(|range| Some(range.keyspace_id()) == id);
-    let datanodes = || leader.nodes().iter().filter(|node| node.key().role == Role::Datanode);
-    let naming = datanodes().filter(|node| !node.keyspaces.is_empty() && serves(&node.keyspaces, name));
+    let datanodes = || leader.nodes().datanodes();
+    let naming = datanodes()
+        .filter(|node| !node.labels.keyspaces().is_empty() && serves(node.labels.keyspaces(), name));
     let mut pools: BTreeSet<PoolKey> = naming.map(|node| node.pool(node.key())).collect();
     let (mut census, mut faults, mut scope) = (WriterCounts::default(), Vec::new(), Scope::Datanode);
     for key in datanodes().map(|node| *node.key()).collect::<Vec<NodeKey>>() {

@@ -26,8 +26,9 @@ impl QuarantinedRegions {
         regions: impl Iterator<Item = RegionId>,
         now: BootTime,
     ) {
-        let regions = regions
-            .filter(|id| !leader.recovery().status().behind.contains_key(id) && !node.lacks_data_of(*id));
+        let regions = regions.filter(|id| {
+            !leader.recovery().status().behind.contains_key(id) && !node.regions.lacks_data_of(*id)
+        });
         self.0.extend(
             regions
                 .filter_map(|id| Some((id, leader.quarantine().quarantined(node, id, now)?)))

@@ -92,7 +92,7 @@ impl TargetSearch {
             admit_last_resorts(&mut candidates);
             let nodes = cx.leader.nodes();
             self.has_copy |=
-                nodes.iter().any(|it| !it.storage_info.copy_of.is_empty() && nodes.is_alive(&it, now));
+                nodes.iter().any(|it| !it.storage.info().copy_of.is_empty() && nodes.is_alive(&it, now));
             candidates
         });
     }

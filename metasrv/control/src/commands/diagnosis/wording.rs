@@ -12,12 +12,12 @@ pub fn describe_node(key: &NodeKey, node: &Node) -> String {
             "{} ({}, {})",
             short_name(&name, key.id.0),
             name_nodes(key.cluster, &[key.id]),
-            node.addr
+            node.labels.addr()
         );
     }
-    let host = [&*node.host, &*node.hostname].into_iter().find(|host| !host.is_empty());
+    let host = [node.labels.host(), node.labels.hostname()].into_iter().find(|host| !host.is_empty());
     let host = host.map_or_else(String::new, |host| format!("{host}, "));
-    format!("{} ({host}{})", name_nodes(key.cluster, &[key.id]), node.addr)
+    format!("{} ({host}{})", name_nodes(key.cluster, &[key.id]), node.labels.addr())
 }
 
 /// Names datanodes, as in `datanode 3` or `datanodes 1 and 2 of cluster 7`.

@@ -1,5 +1,6 @@
 //! Tests of creating, dropping, explaining and moving regions.
 
+use metasrv_leader::testing::grant;
 use metasrv_proto::admin::{KeyRange, KeyspaceRecord, KeyspaceState, MergeRequest, SplitRequest};
 use metasrv_store::schema::record::encode_route;
 
@@ -49,7 +50,7 @@ async fn a_dropped_region_has_no_route_and_its_node_is_told_to_close_it() {
         region: RegionId(region),
         epoch: metasrv_core::id::Epoch(3),
     };
-    let grant = || world.leader.leases().grant(&node(1), process(1), vec![held(101), held(102)]).unwrap();
+    let grant = || grant(&world.leader, &node(1), process(1), vec![held(101), held(102)]).unwrap();
     assert_eq!(grant().closeable, []);
     assert_eq!(world.drop_region(101).await, Ok(3));
     assert_eq!(world.store.get(&keys().region(RegionId(101))).await.unwrap(), None);
@@ -79,7 +80,7 @@ async fn an_explanation_says_who_holds_a_region_what_it_waits_for_and_where_it_w
     assert!(world.verdict(101).await.contains("has not been instructed to open the region yet"));
     let reported =
         vec![metasrv_core::grant::Reported { region: RegionId(101), epoch: metasrv_core::id::Epoch(3) }];
-    assert!(world.leader.leases().grant(&node(1), process(1), reported).is_some());
+    assert!(grant(&world.leader, &node(1), process(1), reported).is_some());
     let verdict = world.verdict(101).await;
     assert!(verdict.starts_with("datanode 1 holds the region under epoch 3"), "{verdict}");
 

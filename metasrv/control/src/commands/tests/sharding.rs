@@ -5,12 +5,13 @@ use futures_util::future::join_all;
 use metasrv_base::conditions::Kind;
 use metasrv_core::grant::Reported;
 use metasrv_core::id::Epoch;
+use metasrv_leader::testing::{Detail, grant, report};
 use metasrv_proto::admin::{
     Advice, AdviseRequest, AutoSharding, ConfigureKeyspaceRequest, InstructionReply, KeyspaceSettings,
     MergeRequest, RegionOutcome, SampledKey, SplitRequest,
 };
 use metasrv_proto::meta::mailbox_message::Payload;
-use metasrv_proto::meta::{MailboxMessage, RegionStat};
+use metasrv_proto::meta::{MailboxMessage, NodeInfo, RegionStat};
 
 use super::*;
 use metasrv_leader::NewKeyspace;
@@ -47,7 +48,7 @@ impl World {
         };
         let stats: Vec<RegionStat> = regions.iter().map(stat).collect();
         let all = units * i64::try_from(stats.len()).unwrap();
-        self.leader.reports().record_loads(&node(id), self.process(id), all, &stats, self.clock.now());
+        self.record_loads(id, all, &stats);
     }
 
     /// Advances time while these datanodes send heartbeats and renew the leases of their regions.
@@ -56,7 +57,7 @@ impl World {
             self.advance(1, ids.clone()).await;
             for id in ids.clone() {
                 let held = self.regions_of(id).into_iter().map(|(region, epoch)| Reported { region, epoch });
-                self.leader.leases().grant(&node(id), self.process(id), held.collect());
+                grant(&self.leader, &node(id), self.process(id), held.collect());
             }
         }
     }
@@ -72,9 +73,18 @@ impl World {
         current.into_iter().find(|condition| condition.kind == kind).map(|condition| condition.description)
     }
 
+    fn record_loads(&self, id: u64, units: i64, stats: &[RegionStat]) {
+        let (process, now) = (self.process(id), self.clock.now());
+        self.leader.reports().record_loads(&mut self.lock(id), process, units, stats, now);
+    }
+
+    fn set_zone(&self, id: u64, zone: &str) {
+        report(&self.leader, id, Detail::Info(NodeInfo { zone: zone.to_owned(), ..NodeInfo::default() }));
+    }
+
     fn serves_only(&self, id: u64, keyspaces: &[&str]) {
         let keyspaces = keyspaces.iter().map(|name| (*name).to_owned()).collect();
-        self.leader.nodes().get_mut(&node(id)).unwrap().keyspaces.assign(&keyspaces);
+        report(&self.leader, id, Detail::Info(NodeInfo { keyspaces, ..NodeInfo::default() }));
     }
 
     async fn configure(&self, change: ConfigureKeyspaceRequest) {
@@ -251,7 +261,7 @@ async fn sharding_waits_for_load_but_not_for_an_impossible_failover() {
 async fn regions_of_a_keyspace_go_only_where_they_may_be() {
     let world = World::new(4, 0).await;
     for id in 1..=4 {
-        world.leader.nodes().get_mut(&node(id)).unwrap().zone = if id <= 2 { "a" } else { "b" }.to_owned();
+        world.set_zone(id, if id <= 2 { "a" } else { "b" });
     }
     let new = NewKeyspace {
         name: "orders".to_owned(),
@@ -266,7 +276,7 @@ async fn regions_of_a_keyspace_go_only_where_they_may_be() {
     assert_eq!(spread(), [10, 10, 0, 0]);
     let region = world.regions_of(1)[0].0.0;
     assert_refused(world.migrate(region, Some(3)).await, "outside the keyspace's zones");
-    world.leader.nodes().get_mut(&node(4)).unwrap().supports_ranges = false;
+    report(&world.leader, 4, Detail::NoRanges);
     assert_refused(world.migrate(region, Some(4)).await, "does not check the keys");
     let request = RebalanceRequest { dry_run: true, ..Default::default() };
     assert_eq!(world.leader.control().send(request).await.unwrap().moves, []);
@@ -287,15 +297,8 @@ async fn keyspaces_have_a_million_regions_at_most() {
     let world = World::new(1, 5).await;
     world.keyspace(Some(3), &[], AutoSharding::Off).await;
     assert!(world.leader.keyspaces().check_region_limit(999_997).is_ok());
-    assert!(
-        world
-            .leader
-            .keyspaces()
-            .check_region_limit(999_998)
-            .unwrap_err()
-            .to_string()
-            .contains("already have 3")
-    );
+    let refusal = world.leader.keyspaces().check_region_limit(999_998).unwrap_err();
+    assert!(refusal.to_string().contains("already have 3"));
 }
 
 #[track_caller]
@@ -353,7 +356,7 @@ async fn a_datanode_that_names_keyspaces_gets_no_other_region_by_any_path() {
 async fn a_mistyped_zone_is_reported_before_a_datanode_fails() {
     let world = World::new(3, 0).await;
     for (id, zone) in [(1, "eu-west-1a"), (2, "eu-west-1a"), (3, "eu-west-1b")] {
-        world.leader.nodes().get_mut(&node(id)).unwrap().zone = zone.to_owned();
+        world.set_zone(id, zone);
     }
     world.keyspace(Some(6), &[], AutoSharding::Off).await;
     let allow = async |zones: &[&str]| {
@@ -380,7 +383,7 @@ async fn a_mistyped_zone_is_reported_before_a_datanode_fails() {
 async fn a_keyspace_on_several_storages_causes_a_warning() {
     let world = World::new(3, 0).await;
     for (id, storage) in [(1, "red"), (2, "red"), (3, "blue")] {
-        world.leader.nodes().get_mut(&node(id)).unwrap().storage = storage.into();
+        report(&world.leader, id, Detail::Storage(storage));
     }
     world.keyspace(Some(6), &[], AutoSharding::Off).await;
     world.advance(1, 1..=3).await;
@@ -413,13 +416,13 @@ async fn rebalance_names_what_it_leaves_out() {
     let planned = world.planned_rebalance().await;
     assert_eq!((planned.moves.len(), planned.left_out.len()), (5, 0), "an idle keyspace is even by count");
     // Datanode 3 now has load outside the keyspace.
-    world.leader.reports().record_loads(&node(3), world.process(3), 100_000, &[], world.clock.now());
+    world.record_loads(3, 100_000, &[]);
     left_out("regions of keyspaces with --auto on (orders)").await;
     let auto = Some(AutoSharding::Advise.into());
     world.configure(ConfigureKeyspaceRequest { auto, ..Default::default() }).await;
     let planned = world.planned_rebalance().await;
     assert_eq!((planned.moves.len(), planned.left_out.len()), (5, 0));
-    world.leader.nodes().get_mut(&node(3)).unwrap().storage = "blue".into();
+    report(&world.leader, 3, Detail::Storage("blue"));
     left_out("the datanode has another storage").await;
 }
 
@@ -430,7 +433,7 @@ async fn a_failed_step_is_reported_and_retried_less_and_less_often() {
     world.keyspace(Some(1), &[], AutoSharding::On).await;
     world.configure(ConfigureKeyspaceRequest { max_bytes: Some(1_000), ..Default::default() }).await;
     let stat = RegionStat { region_id: 1, approximate_bytes: 2_000, ..RegionStat::default() };
-    world.leader.reports().record_loads(&node(1), world.process(1), 0, &[stat], world.clock.now());
+    world.record_loads(1, 0, &[stat]);
     world.serve(WARM_UP_SECS + 5, [1]).await;
     for _ in 0..60 {
         let advice = world.advice().await;
@@ -478,7 +481,8 @@ async fn a_failover_slows_down_while_its_targets_lag_and_still_ends() {
     world.create(NewRegions { on: Some(NodeId(1)), ..new_regions(9_000) }).await.unwrap();
     for id in 2..=4 {
         let nothing = metasrv_proto::admin::RegionSet { complete: true, ..Default::default() };
-        world.leader.leases().grant_set(&node(id), world.process(id), &nothing, &[], world.clock.now());
+        let now = world.clock.now();
+        world.leader.leases().grant_set(&mut world.lock(id), world.process(id), &nothing, &[], now);
     }
     let left = || world.leader.nodes().get(&node(1)).unwrap().regions.len();
     let began = world.clock.now();
@@ -508,7 +512,7 @@ async fn queries_for_hot_keys_are_shared_and_limited() {
         world.leader.nodes().add_hot_keys(&mailbox, &mut regions).await;
         regions.iter().filter(|hot| hot.hot_key.is_some()).count()
     };
-    let enable = || world.leader.nodes().get_mut(&node(1)).unwrap().hot_keys = Some(Arc::default());
+    let enable = || report(&world.leader, 1, Detail::HotKeysWithEmptyCache);
     assert_eq!((count_keys().await, stream.len()), (0, 0), "an older datanode gets no query");
 
     enable();

@@ -9,6 +9,7 @@ mod ports;
 use metasrv_base::conditions::Kind;
 use metasrv_core::grant::Reported;
 use metasrv_core::id::Epoch;
+use metasrv_leader::testing::{Detail, grant, report};
 use metasrv_proto::admin::{AcceptLossRequest, FencingRequest, GivenUpRegion, RegionLoss, RegionOutcome};
 
 use super::*;
@@ -38,7 +39,7 @@ impl World {
         let held = self.routed(id);
         self.leader
             .leases()
-            .grant(&node(id), self.process(id), held)
+            .grant(&mut self.lock(id), self.process(id), held)
             .map(|granted| granted.renewed)
             .unwrap_or_default()
     }
@@ -99,7 +100,7 @@ async fn a_node_that_comes_with_an_empty_disk_is_granted_nothing_that_was_on_the
     world.restart(1, "b").await;
     world.advance(20, [1]).await;
     assert_eq!(world.lead_all(1), [], "region 1 and 2 are in storage a");
-    let granted = world.leader.leases().grant(&node(1), world.process(1), Vec::new()).unwrap();
+    let granted = grant(&world.leader, &node(1), world.process(1), Vec::new()).unwrap();
     assert_eq!(granted.to_open, [], "nor is it told to open them");
     let verdict = world.verdict(1).await;
     assert!(
@@ -183,7 +184,8 @@ async fn what_is_lost_is_said_and_given_up_only_where_it_is_lost() {
         decode(&world.store.get(&keys().region(RegionId(1))).await.unwrap().unwrap()).unwrap();
     assert_eq!((route.loss_accepted_epoch, route.epoch, route.storage.as_str()), (2, 2, ""));
     assert!(world.event_kinds().await.contains(&"region_loss_accepted".to_owned()));
-    let told = world.leader.opener().opening_targets(&node(2), &world.routed(2));
+    let routed = world.routed(2);
+    let told = world.leader.opener().opening_targets(&world.lock(2), &routed);
     assert_eq!(told.iter().map(|told| told.loss_accepted).collect::<Vec<_>>(), [true, false]);
     assert_eq!(world.lead_all(2).len(), 2);
     // The region has data again, now in storage `b`.
@@ -227,7 +229,7 @@ async fn a_region_that_its_node_gave_up_moves_at_once() {
     let world = World::with_storages(&["s", "s"], 2).await;
     let given_up = GivenUpRegion { region_id: 1, epoch: 1, why: "fsync failed".to_owned() };
     let stale = GivenUpRegion { epoch: 9, region_id: 2, ..given_up.clone() };
-    world.leader.opener().record_given_up(&node(1), world.process(1), &[given_up, stale]);
+    world.leader.leases().record_given_up(&mut world.lock(1), world.process(1), &[given_up, stale]);
     assert_eq!(world.lead_all(1), [Reported { region: RegionId(2), epoch: Epoch(1) }]);
     world.advance(1, [1, 2]).await;
     assert_eq!((world.owner(1), world.owner(2)), (2, 1), "of region 2 it spoke under another epoch");
@@ -306,14 +308,14 @@ async fn storages_are_relied_on_by_all_or_by_none() {
     world.change_leader().await;
     world.send_heartbeats([1, 2]).await;
     assert_eq!(world.fencing(None).await.unwrap().0, "on");
-    world.leader.nodes().get_mut(&node(2)).unwrap().writes_past_lease = true;
+    report(&world.leader, 2, Detail::WritesPastLease(true));
     assert_eq!(world.fencing(Some(false)).await.unwrap().1.len(), 2, "neither has reported to this leader");
     (1..=2).for_each(|id| drop(world.lead_all(id)));
     let (state, waits_for) = world.fencing(None).await.unwrap();
     assert!(state == "ends" && waits_for.len() == 1 && waits_for[0].contains("datanode 2"), "{waits_for:?}");
     world.advance(2, [1, 2]).await;
     assert_eq!(world.fencing(None).await.unwrap().0, "ends");
-    world.leader.nodes().get_mut(&node(2)).unwrap().writes_past_lease = false;
+    report(&world.leader, 2, Detail::WritesPastLease(false));
     world.advance(1, [1, 2]).await;
     assert_eq!(world.fencing(None).await.unwrap().0, "off");
     assert_eq!(world.store.get(&keys().fencing()).await.unwrap(), None);
@@ -346,7 +348,7 @@ async fn silence_moves_a_region_once_a_minute() {
     world.fencing(Some(true)).await.unwrap();
     let spoke = |world: &World| {
         for id in 1..=4 {
-            world.leader.nodes().get_mut(&node(id)).unwrap().port = ProbeState::Responsive;
+            world.leader.nodes().lock(&node(id)).unwrap().record_port_state(ProbeState::Responsive);
         }
     };
     spoke(&world);

@@ -18,7 +18,7 @@ async fn the_next_leader_does_not_wait_for_the_leases_of_a_process_that_was_reap
     routes(&store, 1, 1..4).await;
     let (leader, tasks) = lead(&store).await;
     assert_eq!(identify(&leader, 1, 7).await, ProcessStatus::Current);
-    assert!(leader.leases().grant(&node(1), process(7), reported(1..4, 3)).is_some());
+    assert!(grant(&leader, &node(1), process(7), reported(1..4, 3)).is_some());
     // No other datanode exists yet that could take over the regions.
     assert_eq!(leader.registrar().confirm_exit(&node(1), 7, "signal 9").await, Ok(Some(process(7))));
     drop((leader, tasks));
@@ -27,10 +27,7 @@ async fn the_next_leader_does_not_wait_for_the_leases_of_a_process_that_was_reap
     let (next, _tasks) = lead(&store).await;
     let began = next.clock().now();
     assert_eq!(identify(&next, 1, 7).await, ProcessStatus::Current, "it is the recorded process still");
-    assert!(
-        next.leases().grant(&node(1), process(7), reported(1..4, 3)).is_none(),
-        "the dead are granted nothing"
-    );
+    assert!(grant(&next, &node(1), process(7), reported(1..4, 3)).is_none(), "the dead are granted nothing");
     assert_eq!(identify(&next, 2, 7).await, ProcessStatus::Current);
     next.reports().on_heartbeat(&node(2), Some(process(7)), "127.0.0.1:1", None, next.clock().now(), 0);
     while route(&store, 3).await != (2, 4) {

@@ -77,20 +77,19 @@ impl KeyspaceCheck {
 
 /// Describes a region of the keyspace that is on a storage whose datanodes are not the application's.
 fn misplaced(leader: &Leader, name: &str, id: u64) -> Option<String> {
-    let naming = || leader.nodes().iter().filter(|node| node.keyspaces.iter().any(|it| it == name));
+    let naming = || leader.nodes().iter().filter(|node| node.labels.keyspaces().iter().any(|it| it == name));
     let own: BTreeSet<Arc<str>> = match naming().any(|node| node.is_sidecar(node.key())) {
         true => BTreeSet::from([name.into()]),
-        false => naming().map(|node| Arc::clone(&node.storage)).collect(),
+        false => naming().map(|node| Arc::clone(node.storage.id())).collect(),
     };
-    leader.nodes().iter().filter(|node| !node.storage.is_empty() && !own.contains(&node.storage)).find_map(
-        |node| {
-            let (region, _) =
-                node.regions.iter().find(|(_, it)| it.range().is_some_and(|it| it.keyspace_id() == id))?;
-            Some(format!(
-                "is on another storage: datanode {} has region {region} in {}",
-                node.key().id,
-                node.storage_name()
-            ))
-        },
-    )
+    let is_foreign = |storage: &Arc<str>| !storage.is_empty() && !own.contains(storage);
+    leader.nodes().iter().filter(|node| is_foreign(node.storage.id())).find_map(|node| {
+        let (region, _) =
+            node.regions.iter().find(|(_, it)| it.range().is_some_and(|it| it.keyspace_id() == id))?;
+        Some(format!(
+            "is on another storage: datanode {} has region {region} in {}",
+            node.key().id,
+            node.storage.name()
+        ))
+    })
 }

@@ -13,7 +13,7 @@ use metasrv_core::id::{NodeId, NodeKey, RegionId};
 use metasrv_core::impairment::Calls;
 use metasrv_core::placement::{Group, Placer};
 use metasrv_core::time::BootTime;
-use metasrv_leader::Standing;
+use metasrv_leader::{Leader, Standing};
 
 use super::Application;
 use crate::context::Context;
@@ -35,8 +35,8 @@ const MAX_REQUESTS: usize = 8;
 pub struct Trials(BTreeMap<NodeKey, BootTime>);
 
 impl Trials {
-    pub fn forget_departed(&mut self, cx: &Context) {
-        self.0.retain(|key, _| cx.leader.nodes().contains_key(key));
+    pub fn forget_departed(&mut self, leader: &Leader) {
+        self.0.retain(|key, _| leader.nodes().contains_key(key));
     }
 
     /// Starts the migrations that an application's calls ask for, and returns the standing of each process.
@@ -90,7 +90,7 @@ impl Mover<'_> {
     fn has_work(&self, key: &NodeKey) -> bool {
         let node = self.cx.leader.nodes().get(key);
         self.cx.claims.incoming(key) > 0
-            || node.is_some_and(|it| it.regions.keys().any(|id| !it.is_quarantined(*id)))
+            || node.is_some_and(|it| it.regions.keys().any(|id| !it.regions.is_quarantined(*id)))
     }
 
     /// Returns some regions that a sidecar has open, and that nothing else moves.

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use metasrv_base::wire;
 use metasrv_core::id::{Incarnation, NodeKey, RegionId};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{CloseRegions, FollowRegions, Instruction, RegionTarget, instruction};
@@ -74,8 +73,8 @@ impl Instructor {
 fn addressee(cx: &Context, node: &NodeKey) -> Option<(Incarnation, BTreeSet<RegionId>)> {
     let process = cx.mailbox.pushers().process(node)?;
     let entry = cx.leader.nodes().get(node)?;
-    let is_current = entry.holder.current() == Some(process) && entry.takes_followers == Some(true);
-    is_current.then(|| (process, entry.watched.keys().copied().collect()))
+    let is_current = entry.process.is(process) && entry.process.abilities().takes_followers;
+    is_current.then(|| (process, entry.regions.watched().keys().copied().collect()))
 }
 
 fn push(cx: &Context, (node, process): (&NodeKey, Incarnation), subject: &str, action: instruction::Action) {
@@ -86,10 +85,6 @@ fn push(cx: &Context, (node, process): (&NodeKey, Incarnation), subject: &str, a
         action: Some(action),
     };
     let message = cx.mailbox.new_message(node, subject, Payload::Instruction(instruction));
-    let sent = cx.mailbox.push(
-        node,
-        wire::response_header(node, leader.leadership().term(), leader.leadership().installation()),
-        message,
-    );
+    let sent = cx.mailbox.push(node, leader.leadership().header(node), message);
     leader.metrics().count_instruction(subject, if sent.is_ok() { "sent" } else { "not_sent" });
 }

@@ -125,11 +125,11 @@ fn collect_routes(
             let route = Route {
                 node: *key,
                 epoch: region.epoch,
-                storage: region.attributes.storage.clone().unwrap_or_else(|| Arc::clone(&node.storage)),
+                storage: region.attributes.storage.clone().unwrap_or_else(|| Arc::clone(node.storage.id())),
                 group: region.group().cloned(),
                 keyspace,
-                target: node.follow_target(id),
-                is_leader_down: is_node_down || node.failure(id).is_some(),
+                target: node.regions.follow_target(id),
+                is_leader_down: is_node_down || node.regions.failure(id).is_some(),
             };
             routes.insert(id, route);
         }
@@ -140,8 +140,8 @@ fn collect_routes(
 fn collect_reports(leader: &Leader, key: &NodeKey, now: BootTime) -> Option<Reports> {
     let node = leader.nodes().get(key)?;
     let is_connected =
-        node.takes_followers == Some(true) && leader.nodes().contact(&node, now) == Contact::Heard;
-    let copies = node.follower_reports().copies.iter();
+        node.process.abilities().takes_followers && leader.nodes().contact(&node, now) == Contact::Heard;
+    let copies = node.follower_reports().copies().iter();
     is_connected.then(|| copies.map(|(region, report)| (*region, (report.epoch, report.state))).collect())
 }
 

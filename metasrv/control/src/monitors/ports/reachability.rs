@@ -13,15 +13,15 @@ use metasrv_base::conditions::Kind;
 use metasrv_base::event_kind::EventKind;
 use metasrv_core::detector::Health;
 use metasrv_core::health_verdict::Contact;
-use metasrv_core::id::{ClusterId, Incarnation, NodeKey, Role};
+use metasrv_core::id::{ClusterId, Incarnation, NodeKey};
 use metasrv_core::impairment::{DECISIVE_RUN, PortSurvey};
 use metasrv_core::time::BootTime;
 use metasrv_store::schema::event::node_event;
 
-use super::{MAX_PROBES, PROBE_TIMEOUT, Probe, ProbeOutcome, ProbeStart, has_stream, probe_within};
+use super::{MAX_PROBES, PROBE_TIMEOUT, Probe, ProbeOutcome, ProbeStart, probe_within};
 use crate::context::Context;
 use crate::context::tasks::Tasks;
-use metasrv_leader::Node;
+use metasrv_leader::{Leader, Node, PortCheck};
 
 /// Interval between searches for due probes. With [`MAX_PROBES`], it limits the rate to 128 probes per second.
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);
@@ -75,30 +75,31 @@ impl ReachabilityProber {
         }
         self.next_scan = now + SCAN_INTERVAL;
         self.surveys.clear();
-        let datanodes = cx.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode);
+        let datanodes = cx.leader.nodes().datanodes();
         let due = datanodes.filter(|entry| {
             let survey = self.surveys.entry(entry.key().cluster).or_default();
-            survey.add(&entry.write_health.vitals, has_stream(entry), now);
-            match has_stream(entry) {
-                true => entry.write_health.next_probe_at <= now && is_serving(cx, entry, now),
+            survey.add(entry.health.vitals(), entry.liveness.has_stream(), now);
+            match entry.liveness.has_stream() {
+                true => entry.health.next_probe_at() <= now && is_serving(&cx.leader, entry, now),
                 false => {
-                    entry.port_evidence.needs_absence_probe(entry.holder.current())
-                        && has_stopped(cx, entry, now)
+                    entry.liveness.port_evidence().needs_absence_probe(entry.process.current())
+                        && has_stopped(&cx.leader, entry, now)
                 }
             }
         });
         // Ports that have begun to fail go first, and then those that have waited longest.
-        let priority = |node: &Node| (!is_retried(node), node.write_health.next_probe_at);
+        let priority = |node: &Node| (!is_retried(node), node.health.next_probe_at());
         let mut due: Vec<_> = due.map(|entry| (priority(&entry), *entry.key())).collect();
         due.sort_unstable();
         let nodes = u32::try_from(cx.leader.nodes().len()).unwrap_or(u32::MAX);
         let interval = PROBE_INTERVAL_PER_NODE.saturating_mul(nodes).max(PROBE_INTERVAL);
         for (_, node) in due.into_iter().take(MAX_PROBES) {
-            let Some(mut entry) = cx.leader.nodes().get_mut(&node) else { continue };
-            let was_serving = has_stream(&entry);
+            let Some(mut entry) = cx.leader.nodes().lock(&node) else { continue };
+            let was_serving = entry.liveness.has_stream();
             // A datanode that returns is probed at once, which revokes the result of a false absence.
-            entry.write_health.next_probe_at = if was_serving { now + interval } else { now };
-            let target = Target { node, process: entry.holder.current(), addr: entry.addr.clone() };
+            entry.schedule_probe(if was_serving { now + interval } else { now });
+            let target =
+                Target { node, process: entry.process.current(), addr: entry.labels.addr().to_owned() };
             let (peers, began) = (cx.peers.clone(), ProbeStart::new(&cx.leader, now));
             self.tasks.spawn(&cx.leader, async move {
                 // The probe of a stopped datanode must end before the next scan, which would repeat it.
@@ -111,19 +112,19 @@ impl ReachabilityProber {
 }
 
 /// Returns whether the datanode should be listening. One that is shutting down may have closed its port.
-fn is_serving(cx: &Context, node: &Node, now: BootTime) -> bool {
-    !node.is_leaving && cx.leader.nodes().contact(node, now) == Contact::Heard
+fn is_serving(leader: &Leader, node: &Node, now: BootTime) -> bool {
+    !node.process.is_leaving() && leader.nodes().contact(node, now) == Contact::Heard
 }
 
 /// Returns whether the datanode's process seems to have exited: its stream has ended, and it has not reconnected.
-fn has_stopped(cx: &Context, node: &Node, now: BootTime) -> bool {
-    let nodes = cx.leader.nodes();
-    !has_stream(node) && !matches!(nodes.health(node, &nodes.silence_clock(), now), Health::Alive)
+fn has_stopped(leader: &Leader, node: &Node, now: BootTime) -> bool {
+    let nodes = leader.nodes();
+    !node.liveness.has_stream() && !matches!(nodes.health(node, &nodes.silence_clock(), now), Health::Alive)
 }
 
 /// Returns whether the port is probed every second: it fails, and that either counts or has just begun.
 fn is_retried(node: &Node) -> bool {
-    let vitals = &node.write_health.vitals;
+    let vitals = node.health.vitals();
     vitals.probes().failed && (vitals.is_failing() || vitals.probes().count < DECISIVE_RUN)
 }
 
@@ -135,43 +136,30 @@ fn apply(cx: &Context, result: ProbeResult, survey: &mut PortSurvey, now: BootTi
         return;
     }
     let ProbeStart(began, _) = began;
-    let Some(mut entry) = leader.nodes().get_mut(&node) else { return };
-    if entry.holder.current() != process || entry.addr != addr {
+    let Some(mut entry) = leader.nodes().lock(&node) else { return };
+    if entry.process.current() != process || entry.labels.addr() != addr {
         return;
     }
     let failed = matches!(outcome, ProbeOutcome::Refused | ProbeOutcome::NoConnection);
-    if !was_serving && has_stopped(cx, &entry, now) {
-        match outcome {
-            ProbeOutcome::Refused => entry.port_evidence.record_refusal(process),
-            _ => entry.port_evidence.record_absence_probe(process, !failed && !timed_out),
-        }
+    if !was_serving && has_stopped(&cx.leader, &entry, now) {
+        entry.record_absence_probe((outcome != ProbeOutcome::Refused).then_some(!failed && !timed_out));
     }
-    if !was_serving || !is_serving(cx, &entry, now) {
+    if !was_serving || !is_serving(&cx.leader, &entry, now) {
         return;
     }
-    let evidence = &mut *entry.port_evidence;
-    evidence.record_presence(process);
-    if !failed {
-        evidence.responds = evidence.responds.max(Some(outcome == ProbeOutcome::Responded));
-    }
-    let was_unreachable = entry.write_health.is_port_unreachable();
-    let expects_tls = entry.port_has_tls && cx.peers.tls().is_some();
-    let health = &mut *entry.write_health;
-    let failed = failed || (!is_verified && (expects_tls || health.has_verified_port));
-    health.has_verified_port |= is_verified;
-    health.certificate_error = tls_error.filter(|_| failed).unwrap_or_default();
-    let is_rejected = !health.certificate_error.is_empty();
-    health.vitals.record_probe(failed, began);
-    survey.add(&health.vitals, true, now);
-    health.vitals.judge_port(*survey, is_rejected, now);
+    let was_unreachable = entry.health.is_port_unreachable();
+    let has_responded = (!failed).then_some(outcome == ProbeOutcome::Responded);
+    let expects_tls = entry.labels.port_has_tls() && cx.peers.tls().is_some();
+    let check = PortCheck { began, has_responded, is_verified, expects_tls, tls_error };
+    entry.record_port_check(check, survey, now);
+    let is_rejected = !entry.health.certificate_error().is_empty();
     if is_retried(&entry) {
-        entry.write_health.next_probe_at = began + RETRY_INTERVAL;
+        entry.schedule_probe(began + RETRY_INTERVAL);
     }
-    if entry.write_health.vitals.is_failing() {
+    if entry.health.vitals().is_failing() {
         leader.nodes().request_health_review();
     }
-    let is_unreachable =
-        entry.write_health.is_port_unreachable() && (is_rejected || !survey.shows_firewall());
+    let is_unreachable = entry.health.is_port_unreachable() && (is_rejected || !survey.shows_firewall());
     let failure = if is_unreachable { entry.describe_port_failure() } else { String::new() };
     drop(entry);
     if expiry.is_some() {

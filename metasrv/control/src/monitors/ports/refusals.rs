@@ -16,7 +16,7 @@ use metasrv_base::conditions::Kind;
 use metasrv_core::id::{Incarnation, NodeKey};
 use metasrv_core::time::BootTime;
 
-use super::{ProbeOutcome, has_stream};
+use super::ProbeOutcome;
 use metasrv_leader::{Leader, Node, ProbeState};
 
 /// Number of heartbeats after a failed probe that prove the process alive. The first may have been sent just
@@ -53,23 +53,23 @@ impl RefusalTracker {
         outcome: ProbeOutcome,
         now: BootTime,
     ) -> ProbeState {
-        let was_reached = matches!(node.port, ProbeState::Accepting | ProbeState::Responsive);
+        let was_reached = matches!(node.liveness.port(), ProbeState::Accepting | ProbeState::Responsive);
         match outcome {
             ProbeOutcome::Accepted | ProbeOutcome::Responded => {
                 self.has_reached_a_port = true;
                 self.failing.remove(key);
                 leader.metrics().found.clear(Kind::PortUnreachable, &key.to_string());
-                node.port
+                node.liveness.port()
             }
-            ProbeOutcome::NoConnection if was_reached || !has_stream(node) => {
+            ProbeOutcome::NoConnection if was_reached || !node.liveness.has_stream() => {
                 self.failing.remove(key);
-                node.port
+                node.liveness.port()
             }
-            ProbeOutcome::Refused | ProbeOutcome::NoConnection if has_stream(node) => {
+            ProbeOutcome::Refused | ProbeOutcome::NoConnection if node.liveness.has_stream() => {
                 self.failed_with_stream(leader, key, node, now)
             }
             ProbeOutcome::Refused if was_reached => ProbeState::Refusing(now),
-            ProbeOutcome::Refused if node.port == ProbeState::Inherited => {
+            ProbeOutcome::Refused if node.liveness.port() == ProbeState::Inherited => {
                 // The first refusal only counts towards the others, whose probes run at the same time.
                 let is_repeated = self.failing.contains_key(key);
                 self.failure_entry(key, node);
@@ -79,12 +79,12 @@ impl RefusalTracker {
                 if is_repeated && self.has_reached_a_port && !may_be_firewall {
                     ProbeState::Refusing(now)
                 } else {
-                    node.port
+                    node.liveness.port()
                 }
             }
             ProbeOutcome::Refused | ProbeOutcome::NoConnection => {
                 self.failing.remove(key);
-                node.port
+                node.liveness.port()
             }
         }
     }
@@ -98,25 +98,25 @@ impl RefusalTracker {
     ) -> ProbeState {
         let failing = self.failure_entry(key, node);
         failing.is_unreachable =
-            node.heartbeat_count >= failing.heartbeat_count.saturating_add(HEARTBEATS_AS_PROOF);
+            node.liveness.heartbeat_count() >= failing.heartbeat_count.saturating_add(HEARTBEATS_AS_PROOF);
         if failing.is_unreachable {
-            let what =
-                format!("the datanode sends heartbeats, but the leader cannot connect to {}", node.addr);
+            let addr = node.labels.addr();
+            let what = format!("the datanode sends heartbeats, but the leader cannot connect to {addr}");
             leader.metrics().found.raise(Kind::PortUnreachable, &key.to_string(), &what, now);
         }
         // The port of a dying process closes just before its stream, so a port that was reached stays known
         // until there is proof.
-        if failing.is_unreachable || node.port == ProbeState::Inherited {
+        if failing.is_unreachable || node.liveness.port() == ProbeState::Inherited {
             ProbeState::Unknown
         } else {
-            node.port
+            node.liveness.port()
         }
     }
 
     fn failure_entry(&mut self, key: &NodeKey, node: &Node) -> &mut FailedProbe {
         let first = FailedProbe {
-            process: node.holder.current(),
-            heartbeat_count: node.heartbeat_count,
+            process: node.process.current(),
+            heartbeat_count: node.liveness.heartbeat_count(),
             is_unreachable: false,
         };
         self.failing.entry(*key).or_insert(first)
@@ -134,16 +134,13 @@ impl RefusalTracker {
 
     /// Returns whether the port is probed even if the node is healthy or has no regions.
     pub(super) fn needs_probe(&self, key: &NodeKey, node: &Node) -> bool {
-        has_stream(node) && (self.needs_reachable_port() || self.failing.contains_key(key))
+        node.liveness.has_stream() && (self.needs_reachable_port() || self.failing.contains_key(key))
     }
 
     /// Forgets the failures of processes that were replaced or have ended.
     pub(super) fn retain_current(&mut self, leader: &Leader) {
         self.failing.retain(|key, failing| {
-            leader
-                .nodes()
-                .get(key)
-                .is_some_and(|node| node.holder.current() == failing.process && !node.is_dead())
+            leader.nodes().get(key).is_some_and(|it| it.process.current() == failing.process && !it.is_dead())
         });
     }
 }

@@ -49,21 +49,25 @@ pub type StorageStates = BTreeMap<Arc<str>, StorageState>;
 pub fn storage_states(leader: &Leader, mailbox: &HeartbeatMailbox) -> StorageStates {
     let now = leader.clock().now();
     let mut storages = StorageStates::new();
-    for entry in leader.nodes().iter().filter(|entry| entry.holder.current().is_some()) {
-        let (node, info) = (*entry.key(), &*entry.storage_info);
-        let is_current = mailbox.pushers().process(&node).is_some_and(|it| entry.holder.may_be_granted(it));
+    for entry in leader.nodes().iter().filter(|entry| entry.process.current().is_some()) {
+        let (node, info) = (*entry.key(), entry.storage.info());
+        let abilities = entry.process.abilities();
+        let is_current =
+            mailbox.pushers().process(&node).is_some_and(|it| entry.process.holder().may_be_granted(it));
         let access = match leader.nodes().contact(&entry, now) {
-            Contact::Heard if is_current && entry.lists_stored_regions => {
-                StorageAccess::Lists { node, fences: entry.fences }
+            Contact::Heard if is_current && abilities.lists_stored_regions => {
+                StorageAccess::Lists { node, fences: abilities.fences }
             }
             // The abilities of a process are known once its handshake was accepted.
-            Contact::Heard if is_current && (entry.supports_ranges || entry.heartbeat_count > 2) => {
+            Contact::Heard
+                if is_current && (abilities.supports_ranges || entry.liveness.heartbeat_count() > 2) =>
+            {
                 StorageAccess::CannotList
             }
             Contact::Heard | Contact::Awaited => StorageAccess::Awaited,
             Contact::Silent | Contact::Ended => continue,
         };
-        let known = storages.entry(Arc::clone(&entry.storage)).or_default();
+        let known = storages.entry(Arc::clone(entry.storage.id())).or_default();
         if access == StorageAccess::Awaited {
             (known.is_awaited, known.access) = (true, known.access.max(access));
             continue;

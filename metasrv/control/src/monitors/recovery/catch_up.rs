@@ -53,9 +53,7 @@ pub async fn run(
         }
     }
     for (node, regions) in raises {
-        if let Some(mut entry) = leader.nodes().get_mut(&node) {
-            leader.recovery().request_epoch_raise(&node, &mut entry, regions);
-        }
+        leader.recovery().request_epoch_raise(&node, regions);
     }
     if reshaped.is_empty() {
         return Ok(());

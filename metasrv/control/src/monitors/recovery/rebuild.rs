@@ -93,7 +93,7 @@ pub async fn recover(
     let mut plan = plan::plan(&contents, &known, &request)?;
     for (id, _) in states.iter().filter(|(id, _)| !plan.rebuild.storages.iter().any(|it| *it == ***id)) {
         let has_sidecars =
-            leader.nodes().iter().any(|node| node.is_sidecar(node.key()) && node.storage == *id);
+            leader.nodes().iter().any(|node| node.is_sidecar(node.key()) && node.storage.id() == id);
         if !has_sidecars {
             plan.response
                 .warnings
@@ -215,10 +215,8 @@ pub(super) async fn store(
             BTreeSet::from_iter(earlier.storages.into_iter().chain(new.storages)).into_iter().collect();
     }
     value.rebuild = Some(new);
-    leader
-        .recovery()
-        .write_recovery(record, value, vec![event::new_event(EventKind::RecoveryStarted, why)])
-        .await?;
+    let events = vec![event::new_event(EventKind::RecoveryStarted, why)];
+    leader.recovery().write_recovery(record, value, events).await?;
     let mut status = leader.recovery().status();
     status.pending.get_or_insert_with(|| "the plan is stored".to_owned());
     status.is_round_wanted = true;

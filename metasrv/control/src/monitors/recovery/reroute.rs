@@ -16,7 +16,7 @@ pub const ANY_EPOCH: Epoch = Epoch(1);
 
 /// Returns the id of the storage that holds a route's data.
 pub fn storage_of<'a>(node: &'a Node, route: &'a Region) -> &'a Arc<str> {
-    route.attributes.storage.as_ref().unwrap_or(&node.storage)
+    route.attributes.storage.as_ref().unwrap_or(node.storage.id())
 }
 
 /// Gives each route for which `change` returns attributes those attributes, and an epoch of at least `floor`.
@@ -50,7 +50,7 @@ async fn change_routes(
 }
 
 fn explicit(node: &Node, storage: &str) -> Option<Arc<str>> {
-    (*node.storage != *storage).then(|| storage.into())
+    (**node.storage.id() != *storage).then(|| storage.into())
 }
 
 /// Makes the routes of each key of `adoptions` yield to the present content of the storage that it maps to.

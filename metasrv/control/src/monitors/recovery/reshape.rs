@@ -52,7 +52,7 @@ pub fn marked_routes(leader: &Leader) -> BTreeMap<Arc<str>, Vec<MarkedRoute>> {
             let Some(range) = region.range() else { continue };
             let route =
                 MarkedRoute { node: *entry.key(), id: *id, region: region.clone(), range: range.unpack() };
-            let storage = region.attributes.storage.as_ref().unwrap_or(&entry.storage);
+            let storage = region.attributes.storage.as_ref().unwrap_or(entry.storage.id());
             marked.entry(Arc::clone(storage)).or_default().push(route);
         }
     }

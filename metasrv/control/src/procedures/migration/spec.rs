@@ -27,7 +27,7 @@ use super::targets::TargetChooser;
 use crate::context::Context;
 use crate::context::view::{self, RegionSnapshot};
 use crate::procedures::{Action, Procedure};
-use metasrv_leader::ControlError;
+use metasrv_leader::{ControlError, Leader};
 
 /// A request to move a region to another datanode.
 #[derive(Clone, Debug)]
@@ -46,16 +46,13 @@ pub struct MigrationSpec {
 impl Action for MigrationSpec {
     fn prepare(self: Box<Self>, cx: &Context, now: BootTime) -> Result<Box<dyn Procedure>, ControlError> {
         let (leader, region) = (&cx.leader, self.region);
-        let (from, epoch) = leader
-            .nodes()
-            .route_of(region)
-            .ok_or_else(|| ControlError::NotFound(leader.nodes().region_not_found(region)))?;
+        let (from, epoch) = leader.nodes().require_route(region)?;
         if cx.claims.has(Kind::Failover, region) || cx.impairment.is_evacuating(&from, region) {
             return Err(ControlError::Refused(format!(
                 "region {region} is failing over. Retry in a few seconds"
             )));
         }
-        if let Some(why) = leader.nodes().get(&from).and_then(|entry| entry.unserved_reason(region)) {
+        if let Some(why) = leader.nodes().get(&from).and_then(|entry| entry.regions.unserved_reason(region)) {
             return Err(ControlError::Refused(format!(
                 "region {region} cannot be migrated, because {from:#} does not serve it: {why}"
             )));
@@ -66,7 +63,7 @@ impl Action for MigrationSpec {
                  the cause"
             )));
         }
-        if leader.nodes().get(&from).is_some_and(|entry| entry.has_pending_take_over(region)) {
+        if leader.nodes().get(&from).is_some_and(|entry| entry.regions.has_pending_take_over(region)) {
             return Err(ControlError::Refused(format!(
                 "region {region} was just split or merged, and is not writable yet. Retry in a few \
                  seconds"
@@ -77,9 +74,9 @@ impl Action for MigrationSpec {
                 "region {region} cannot move, because its epoch has reached the maximum"
             )));
         }
-        let process = instructable_process(cx, &from, now)?;
+        let process = instructable_process(&cx.leader, &from, now)?;
         let to = resolve_target(cx, &from, region, self.to, now)?;
-        instructable_process(cx, &NodeKey { id: to, ..from }, now)?;
+        instructable_process(&cx.leader, &NodeKey { id: to, ..from }, now)?;
         if leader.quarantine().is_copy_quarantined(&NodeKey { id: to, ..from }, region) {
             return Err(ControlError::Refused(format!(
                 "datanode {to} keeps dying while it loads region {region}. To try again, run `metactl region retry {region}`"
@@ -109,8 +106,8 @@ impl Action for MigrationSpec {
 }
 
 /// Returns the current process of a datanode. Fails if the datanode cannot receive instructions.
-fn instructable_process(cx: &Context, node: &NodeKey, now: BootTime) -> Result<Incarnation, ControlError> {
-    let view = cx.leader.nodes().node_view(node, RegionId(0), now);
+fn instructable_process(leader: &Leader, node: &NodeKey, now: BootTime) -> Result<Incarnation, ControlError> {
+    let view = leader.nodes().node_view(node, RegionId(0), now);
     match view.process {
         _ if view.is_lost() => Err(ControlError::Refused(format!(
             "{node:#} is lost, so it cannot take part in a migration. Failover moves its regions"

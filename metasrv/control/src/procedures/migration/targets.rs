@@ -8,7 +8,7 @@ use metasrv_core::placement::{Candidate, Group, Placer};
 
 use crate::context::Context;
 use crate::context::view::{self, RegionSnapshot};
-use metasrv_leader::no_candidate_reason;
+use metasrv_leader::{Leader, no_candidate_reason};
 
 /// Chooses targets for the regions of one datanode, counting the regions that are already on their way.
 ///
@@ -41,7 +41,7 @@ impl<'a> TargetChooser<'a> {
         let needs = snapshot.needs();
         self.cx.leader.followers().add_successors(&mut self.successors, from.cluster, [region]);
         let (placer, successors) = (&mut self.placer, &self.successors);
-        let chosen = match region_group(self.cx, &from, region) {
+        let chosen = match region_group(&self.cx.leader, &from, region) {
             None => successors
                 .place(placer, &mut Group::new(), (region, from.id), needs, |_| true)
                 .or_else(|| placer.place(Some(from.id), needs.storage)),
@@ -61,8 +61,8 @@ impl<'a> TargetChooser<'a> {
 }
 
 /// Returns the group of a region, if it has one.
-fn region_group(cx: &Context, node: &NodeKey, region: RegionId) -> Option<String> {
-    let entry = cx.leader.nodes().get(node)?;
+fn region_group(leader: &Leader, node: &NodeKey, region: RegionId) -> Option<String> {
+    let entry = leader.nodes().get(node)?;
     entry.regions.get(&region)?.group().map(|group| (**group).to_owned())
 }
 
@@ -72,7 +72,8 @@ fn count_group(cx: &Context, node: &NodeKey, group: &str) -> Group {
         view::groups(cx, node.cluster, &BTreeSet::from([group])).remove(group).unwrap_or_default();
     for transfer in cx.claims.transfers(node.cluster) {
         let Some(from) = transfer.from else { continue };
-        if region_group(cx, &NodeKey { id: from, ..*node }, transfer.region).as_deref() == Some(group) {
+        if region_group(&cx.leader, &NodeKey { id: from, ..*node }, transfer.region).as_deref() == Some(group)
+        {
             view::move_in_group(&mut counts, from, transfer.to);
         }
     }

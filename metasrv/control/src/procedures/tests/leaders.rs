@@ -2,6 +2,7 @@
 
 use metasrv_core::grant::Reported;
 use metasrv_core::id::{Epoch, RegionId};
+use metasrv_leader::testing::{Detail, grant, report};
 use metasrv_proto::admin::RouteRecord;
 use metasrv_proto::admin::procedure_record::Kind;
 use metasrv_store::schema::record::encode;
@@ -80,12 +81,11 @@ async fn the_first_grant_of_a_term_renews_nothing_that_is_about_to_be_taken_away
         world.change_leader().await;
         let held = |region| Reported { region, epoch: Epoch(INITIAL_EPOCH) };
         let other = RegionId(102);
-        let first =
-            world.leader().leases().grant(&node(1), process(1), vec![held(REGION), held(other)]).unwrap();
+        let first = grant(&world.leader(), &node(1), process(1), vec![held(REGION), held(other)]).unwrap();
         assert_eq!((first.renewed, first.to_open), (vec![held(other)], vec![]), "{state}");
-        let first = world.leader().leases().grant(&node(1), process(1), vec![held(other)]).unwrap();
+        let first = grant(&world.leader(), &node(1), process(1), vec![held(other)]).unwrap();
         assert_eq!(first.to_open, [], "{state}: told to open what it shall lose");
-        let first = world.leader().leases().grant(&node(2), process(2), vec![held(REGION)]).unwrap();
+        let first = grant(&world.leader(), &node(2), process(2), vec![held(REGION)]).unwrap();
         assert_eq!((first.renewed, first.closeable), (vec![], vec![]), "{state}: the candidate's copy");
         world.ignore_nothing();
         world.wait_until_idle().await;
@@ -105,14 +105,8 @@ async fn what_a_new_leader_held_back_is_granted_again_where_the_route_changed_be
     let route = RouteRecord { node_id: 1, epoch: 9, term: 1, ..RouteRecord::default() };
     let revision = world.write_externally(keys().region(REGION), encode(&route)).await;
     let leader = world.leader();
-    {
-        let mut entry = leader.nodes().get_mut(&node(1)).unwrap();
-        assert!(entry.regions.is_withheld(&REGION));
-        let meddled = |region: &mut metasrv_store::schema::region::Region| {
-            (region.epoch, region.revision) = (Epoch(9), revision);
-        };
-        entry.regions.change(REGION, meddled);
-    }
+    assert!(leader.nodes().get(&node(1)).unwrap().regions.is_withheld(&REGION));
+    report(&leader, 1, Detail::Route(REGION, Epoch(9), revision));
     world.wait_until_idle().await;
     assert_eq!(world.route(REGION).await, (1, 9));
     world.check(1).await;

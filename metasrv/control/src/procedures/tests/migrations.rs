@@ -2,6 +2,7 @@
 
 use metasrv_core::grant::Reported;
 use metasrv_core::id::Epoch;
+use metasrv_leader::testing::grant;
 
 use super::world::World;
 use super::{INITIAL_EPOCH, REGION, millis, node, process};
@@ -102,9 +103,9 @@ async fn a_region_is_renewed_until_its_source_is_to_stop() {
     world.migrate().await;
     world.wait_for_state("flushing").await;
     let held = Reported { region: REGION, epoch: Epoch(INITIAL_EPOCH) };
-    let granted = world.leader().leases().grant(&node(1), process(1), vec![held]).unwrap();
+    let granted = grant(&world.leader(), &node(1), process(1), vec![held]).unwrap();
     assert_eq!(granted.renewed, [held]);
-    let granted = world.leader().leases().grant(&node(2), process(2), vec![held]).unwrap();
+    let granted = grant(&world.leader(), &node(2), process(2), vec![held]).unwrap();
     assert_eq!((granted.renewed, granted.closeable), (vec![], vec![]), "the candidate's copy is in use");
     world.ignore_nothing();
     world.wait_until_idle().await;
@@ -134,15 +135,7 @@ async fn a_source_that_dies_in_the_gap_keeps_nobody_from_leading() {
     world.datanode(1, |node| node.is_silent = true);
     // The source's process has ended, so it has no open regions.
     world.datanode(1, |node| node.regions.clear());
-    assert!(
-        world
-            .leader()
-            .registrar()
-            .confirm_exit(&node(1), process(1).nonce, "a test")
-            .await
-            .unwrap()
-            .is_some()
-    );
+    world.confirm_exit(1).await;
     world.wait_until_idle().await;
     assert_eq!(world.route(REGION).await, (2, INITIAL_EPOCH + 1));
     assert_eq!(world.received_at(1, "close"), None, "a process that has ended is told nothing");

@@ -12,6 +12,7 @@ use std::time::Duration;
 use metasrv_core::grant::Reported;
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::time::{BootTime, Clock};
+use metasrv_leader::testing::grant;
 use metasrv_proto::admin::instruction::Action;
 use metasrv_proto::admin::procedure_record::Kind;
 use metasrv_proto::admin::{MigrationRecord, ProcedureRecord, RouteRecord};
@@ -100,11 +101,13 @@ impl SharedState {
             return;
         }
         leader.reports().on_heartbeat(&key, Some(process), "h:1", None, now, 1);
-        leader.leases().record_watched_reports(&key, process, &stats, now);
+        if let Some(mut node) = leader.nodes().lock(&key) {
+            leader.leases().record_watched_reports(&mut node, process, &stats, now);
+        }
         let held =
             |stat: &RegionStat| Reported { region: RegionId(stat.region_id), epoch: Epoch(stat.epoch) };
         let before = self.without_writer().await;
-        let granted = leader.leases().grant(&key, process, stats.iter().map(held).collect());
+        let granted = grant(&leader, &key, process, stats.iter().map(held).collect());
         let after = self.without_writer().await;
         let Some(granted) = granted else { return };
         let stay: Vec<RegionId> = before.into_iter().filter(|region| after.contains(region)).collect();

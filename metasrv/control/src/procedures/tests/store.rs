@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use async_trait::async_trait;
 use metasrv_core::grant::Reported;
 use metasrv_core::id::Epoch;
+use metasrv_leader::testing::grant;
 use metasrv_store::store::memory::MemoryStore;
 use metasrv_store::store::{Change, Outcome, Page, Record, Store, StoreError, Txn};
 
@@ -102,7 +103,7 @@ async fn flushing() -> (World, Arc<UnreliableStore>) {
 
 fn is_renewed(world: &World) -> bool {
     let held = Reported { region: REGION, epoch: Epoch(INITIAL_EPOCH) };
-    let granted = world.leader().leases().grant(&node(1), process(1), vec![held]).unwrap();
+    let granted = grant(&world.leader(), &node(1), process(1), vec![held]).unwrap();
     granted.renewed == [held]
 }
 

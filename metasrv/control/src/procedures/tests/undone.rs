@@ -80,15 +80,7 @@ async fn a_target_that_is_lost_in_the_gap_gives_the_region_back_under_a_raised_e
     world.migrate().await;
     world.wait_for_state("catching_up").await;
     world.datanode(2, |node| node.is_silent = true);
-    assert!(
-        world
-            .leader()
-            .registrar()
-            .confirm_exit(&node(2), process(2).nonce, "a test")
-            .await
-            .unwrap()
-            .is_some()
-    );
+    world.confirm_exit(2).await;
     assert_undone(&mut world, INITIAL_EPOCH + 1, "the target was lost").await;
     world.check(1).await;
 }

@@ -4,15 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_base::clock::VirtualClock;
-use metasrv_core::id::{Fence, Incarnation, RegionId};
-use metasrv_core::lease::LeadershipLease;
+use metasrv_core::id::{Incarnation, RegionId};
 use metasrv_core::time::{BootTime, Clock};
 use metasrv_proto::admin::{
-    CancelProcedureRequest, CandidateRecord, EventsRecord, ListProceduresRequest, MigrateRegionRequest,
-    NodeRecord, ProcedureRecord, ProcedureView, RouteRecord, StoredEvent,
+    CancelProcedureRequest, EventsRecord, ListProceduresRequest, MigrateRegionRequest, NodeRecord,
+    ProcedureRecord, ProcedureView, RouteRecord, StoredEvent,
 };
 use metasrv_store::schema::record::{decode, encode};
-use metasrv_store::store::{Change, Store, Txn};
+use metasrv_store::store::Store;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
@@ -22,7 +21,8 @@ use super::store::UnreliableStore;
 use super::{INITIAL_EPOCH, REGION, keys, millis, node, process};
 use crate::controller::ActiveLeader;
 use metasrv_leader::mailbox::{HeartbeatMailbox, Pushers, ReplacementReceiver};
-use metasrv_leader::{Candidate, ControlError, take_over};
+use metasrv_leader::testing::{candidate, win};
+use metasrv_leader::{Candidate, ControlError};
 
 /// Time limit for a test's waits. No migration in these tests takes this long.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(150);
@@ -42,28 +42,17 @@ async fn lead(
     mailbox: &Arc<HeartbeatMailbox>,
     clock: &Arc<dyn Clock>,
 ) -> (Arc<ActiveLeader>, JoinSet<()>) {
-    let key = keys().embedded_fence();
-    let delete = Txn { compares: vec![], changes: vec![Change::Delete { key: key.clone() }] };
-    store.inner.commit(delete).await.unwrap();
-    let record = CandidateRecord {
-        name: "one".to_owned(),
-        election_ttl_ms: 5_000,
-        region_lease_ms: 5_000,
-        ..CandidateRecord::default()
-    };
-    let create_revision = store.inner.put(key.clone(), encode(&record)).await;
-    let candidate = Candidate {
-        clock: clock.clone(),
-        mailbox: Arc::clone(mailbox),
-        ..Candidate::fresh(record, store.clone(), keys())
-    };
+    let candidate = Candidate { clock: clock.clone(), mailbox: Arc::clone(mailbox), ..candidate(store) };
     let now = clock.now();
-    let lease = Arc::new(LeadershipLease::new(BootTime::MAX, Duration::from_secs(5)));
-    let prepared = take_over(candidate, Fence { key, create_revision }, lease, None).await;
-    crate::lead(prepared.unwrap_or_else(|error| panic!("{error}")), now)
+    crate::lead(win(&store.inner, candidate).await.unwrap(), now)
 }
 
 impl World {
+    pub(super) async fn confirm_exit(&self, id: u64) {
+        let ended = self.leader().registrar().confirm_exit(&node(id), process(id).nonce, "a test").await;
+        assert!(ended.unwrap().is_some());
+    }
+
     /// Creates a world with datanodes `1..=nodes`. Datanode 1 has the regions `101..=100 + regions`.
     pub(super) async fn new(nodes: u64, regions: u64) -> World {
         let store = Arc::new(UnreliableStore::default());
@@ -301,8 +290,8 @@ impl World {
         assert_eq!(writers, [writer], "who writes");
         assert_eq!(*self.shared.violations.lock(), Vec::<String>::new());
         for entry in self.leader().nodes().iter() {
-            let held =
-                (entry.regions.withheld(), &*entry.kept_open, entry.watched.keys().collect::<Vec<_>>());
+            let regions = &entry.regions;
+            let held = (regions.withheld(), regions.kept_open(), Vec::from_iter(regions.watched().keys()));
             assert!(held.0.is_empty() && held.1.is_empty() && held.2.is_empty(), "{}: {held:?}", entry.key());
         }
         assert!(self.node_tasks.try_join_next().is_none(), "a datanode of this test has ended");

@@ -96,10 +96,9 @@ impl Members {
             member.regions = expected_regions(candidate);
             member.max_regions = candidate.max_regions;
             member.slots = (view.limits.migrations_per_node / 2).saturating_sub(running);
-            member.is_new =
-                node.balance_history.uptime.started_at().is_some_and(|at| now.since(at) < new_for);
-            member.former_regions = node.balance_history.former_regions();
-            member.has_bucket = node.storage_info.is_bucket;
+            member.is_new = node.history.uptime().started_at().is_some_and(|at| now.since(at) < new_for);
+            member.former_regions = node.history.former_regions();
+            member.has_bucket = node.storage.info().is_bucket;
             members.by_node.insert(candidate.node, member);
             if let Some(Absence::Delayed(until)) = standstill {
                 members.next_ready_at = members.next_ready_at.min(until);
@@ -136,14 +135,14 @@ fn expected_regions(candidate: &Candidate) -> usize {
 
 /// Returns the reason why a datanode neither gives nor receives regions automatically, if there is one.
 fn standstill(view: &ClusterView, node: &Node, now: BootTime) -> Option<Absence> {
-    let ready_at = node.balance_history.uptime.ready_at(view.timing.delay);
-    if node.is_leaving || view.leader.nodes().contact(node, now) != Contact::Heard {
+    let ready_at = node.history.uptime().ready_at(view.timing.delay);
+    if node.process.is_leaving() || view.leader.nodes().contact(node, now) != Contact::Heard {
         Some(Absence::Disconnected)
-    } else if node.holder.current().is_none_or(|process| process.nonce == 0) {
+    } else if node.process.current().is_none_or(|process| process.nonce == 0) {
         Some(Absence::NoInstructions)
-    } else if node.write_health.vitals.is_failing() || node.stuck_regions() > 0 {
+    } else if node.health.vitals().is_failing() || node.stuck_regions() > 0 {
         Some(Absence::Failing)
-    } else if node.write_health.standing == Some(Standing::OnTrial) {
+    } else if node.health.standing() == Some(&Standing::OnTrial) {
         Some(Absence::OnTrial)
     } else {
         (now < ready_at).then_some(Absence::Delayed(ready_at))

@@ -118,10 +118,9 @@ impl MoveTracker {
             return;
         }
         self.undone.remove(&node);
-        if let Some(mut entry) = leader.nodes().get_mut(&node) {
+        if let Some(mut entry) = leader.nodes().lock(&node) {
             tracing::warn!(term = %leader.leadership().term(), %node, "three moves in a row to a datanode were undone; restarting its balance delay");
-            entry.balance_history.uptime.record_loss(now);
-            entry.balance_history.uptime.record_start(now);
+            entry.record_failed_moves(now);
         }
     }
 }

@@ -62,8 +62,8 @@ impl<'a> Survey<'a> {
         for (index, candidate) in candidates.iter().enumerate() {
             let mut after = None;
             while let Some(node) = view.leader.nodes().get(&NodeKey::datanode(id, candidate.node)) {
-                survey.other_load[index] = node.loads.others();
-                if after.is_none() && node.takes_followers == Some(true) {
+                survey.other_load[index] = node.load.by_region().others();
+                if after.is_none() && node.process.abilities().takes_followers {
                     let mut listed = view.leader.followers().placements().regions_on(node.key());
                     listed.retain(|region| !node.regions.contains_key(region));
                     survey.followed[index] = Some(listed);
@@ -149,8 +149,8 @@ impl<'a> Survey<'a> {
     }
 
     fn add(&mut self, node: &Node, index: usize, id: RegionId, route: &Region, must_stay: bool) {
-        if node.is_quarantined(id)
-            || (node.taken_over.contains_key(&id)
+        if node.regions.is_quarantined(id)
+            || (node.regions.taken_over().contains_key(&id)
                 && self.view.leader.quarantine().quarantined_failures(id).is_some())
         {
             self.has_quarantined_regions = true;
@@ -158,12 +158,12 @@ impl<'a> Survey<'a> {
         }
         let keyspace_id = route.range().map(|range| range.keyspace_id());
         let keyspace = keyspace_id.and_then(|id| self.view.keyspaces.get(&id));
-        let has_followers =
-            node.takes_followers == Some(true) && self.view.leader.followers().placements().contains(id);
+        let has_followers = node.process.abilities().takes_followers
+            && self.view.leader.followers().placements().contains(id);
         let mut region =
             balance::Region::new(id, index, self.class_of(route.group(), keyspace_id, has_followers));
         if let Some(keyspace) = keyspace {
-            let sample = node.loads.get(id);
+            let sample = node.load.by_region().get(id);
             (region.load, region.bytes) =
                 (sample.units.saturating_mul(keyspace.settings.weight.into()), sample.bytes);
         }
@@ -171,9 +171,9 @@ impl<'a> Survey<'a> {
         let is_fixed = self.view.claimed.contains(&id)
             || keyspace.is_some() != keyspace_id.is_some()
             || route.awaits_recovery()
-            || node.lacks_data_of(id)
-            || node.failure(id).is_some()
-            || (route.attributes.takes_over.is_some() && node.has_pending_take_over(id));
+            || node.regions.lacks_data_of(id)
+            || node.regions.failure(id).is_some()
+            || (route.attributes.takes_over.is_some() && node.regions.has_pending_take_over(id));
         if is_fixed || must_stay {
             region.mobility = Mobility::Fixed;
         } else if route.attributes.pinned {

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId, Role};
+use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId};
 use metasrv_core::placement::{Candidate, Reach};
 use metasrv_core::sharding::{Auto, Constraints, Datanode, Failures, Keyspace, Region, View};
 use metasrv_proto::admin::AutoSharding;
@@ -73,7 +73,7 @@ fn served_keyspaces(
 /// Reads the regions of all clusters. Repeats the walk if a route change has left a gap in a keyspace.
 pub fn survey_all(view: &ClusterView) -> BTreeMap<ClusterId, ClusterSurvey> {
     let mut datanodes: BTreeMap<ClusterId, Vec<NodeKey>> = BTreeMap::new();
-    for entry in view.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode) {
+    for entry in view.leader.nodes().datanodes() {
         datanodes.entry(entry.key().cluster).or_default().push(*entry.key());
     }
     let survey_cluster = |(id, nodes): (ClusterId, Vec<NodeKey>)| {
@@ -200,10 +200,10 @@ fn survey_node(
 ) -> u64 {
     let leader = &view.leader;
     let mut with_keys = 0_usize;
-    let mut other_load = leader.nodes().get(node).map_or(0, |entry| entry.loads.others());
+    let mut other_load = leader.nodes().get(node).map_or(0, |entry| entry.load.by_region().others());
     for_each_range(leader, node, |entry, id, region, range| {
         with_keys = with_keys.saturating_add(1);
-        let load = entry.loads.get(id);
+        let load = entry.load.by_region().get(id);
         let Some(surveyed) = by_keyspace.get_mut(&range.keyspace_id()) else {
             other_load = other_load.saturating_add(load.units);
             return;
@@ -221,10 +221,9 @@ fn survey_node(
             },
         });
     });
-    let is_stale = leader.nodes().get(node).is_some_and(|entry| entry.loads.len() > with_keys);
-    if is_stale && let Some(mut entry) = leader.nodes().get_mut(node) {
-        let Node { regions, loads, .. } = &mut **entry;
-        loads.retain(|region| regions.contains_key(region));
+    let is_stale = leader.nodes().get(node).is_some_and(|entry| entry.load.by_region().len() > with_keys);
+    if is_stale && let Some(mut entry) = leader.nodes().lock(node) {
+        entry.prune_loads();
     }
     other_load
 }

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use super::*;
+use crate::testing::{keys, write};
 use crate::{Candidate, Leader, Resignation, hand_over, resign, take_over};
 
 const LEASE: Duration = Duration::from_secs(5);
@@ -61,21 +62,10 @@ impl Store for FaultInjectingStore {
     }
 }
 
-fn keys() -> Keys {
-    Keys::new("/test")
-}
-
 /// A candidate with a key in the election queue.
 struct QueuedReplica {
     candidate: Candidate,
     fence: Fence,
-}
-
-async fn change(store: &FaultInjectingStore, change: Change) -> i64 {
-    match store.inner.commit(Txn { compares: vec![], changes: vec![change] }).await {
-        Ok(Outcome::Done { revision }) => revision,
-        other => panic!("{other:?}"),
-    }
 }
 
 /// Adds the candidates `a`, `b` and `c` to the election queue, in that order.
@@ -108,13 +98,13 @@ impl QueuedReplica {
         alter(&mut record);
         let key = format!("{}/{name}", keys().election());
         let put = Change::Put { key: key.clone(), value: record::encode(&record) };
-        let create_revision = change(store, put).await;
+        let create_revision = write(&store.inner, put).await;
         let candidate = Candidate::fresh(record, store.clone(), keys());
         QueuedReplica { candidate, fence: Fence { key, create_revision } }
     }
 
     async fn leave(&self, store: &FaultInjectingStore) {
-        change(store, Change::Delete { key: self.fence.key.clone() }).await;
+        write(&store.inner, Change::Delete { key: self.fence.key.clone() }).await;
     }
 
     async fn lead(&self) -> (Arc<Leader>, JoinSet<()>) {
@@ -217,12 +207,12 @@ async fn a_queue_or_terms_that_changed_meanwhile_cost_the_succession_and_not_the
             "reserved" => {
                 let value =
                     record::encode(&CandidateRecord { reserved_term: 2, ..b.candidate.record.clone() });
-                change(&store, Change::Update { key: b.fence.key.clone(), value }).await;
+                write(&store.inner, Change::Update { key: b.fence.key.clone(), value }).await;
                 b
             }
             _ => {
                 let value = record::encode(&metasrv_proto::admin::CounterRecord { value: 7 });
-                change(&store, Change::Put { key: keys().term_current(), value }).await;
+                write(&store.inner, Change::Put { key: keys().term_current(), value }).await;
                 b
             }
         };
@@ -297,7 +287,7 @@ async fn a_begun_term_that_does_not_fit_is_passed_over() {
         assert!(matches!(a.resign(&first, Some(&next)).await, Resignation::HandedOver));
         if passed {
             let value = record::encode(&metasrv_proto::admin::CounterRecord { value: 3 });
-            change(&store, Change::Put { key: keys().term_current(), value }).await;
+            write(&store.inner, Change::Put { key: keys().term_current(), value }).await;
         } else {
             b.candidate.record.region_lease_ms = 60_000;
         }

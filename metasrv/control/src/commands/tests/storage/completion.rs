@@ -42,7 +42,7 @@ async fn the_next_leader_knows_which_keyspaces_a_node_serves() {
     world.leader.reports().on_heartbeat(&node(1), Some(process(1)), "h:9", Some(&info), world.clock.now(), 1);
     world.leader.writer().drain(Duration::from_secs(1)).await;
     world.change_leader().await;
-    assert_eq!(*world.leader.nodes().get(&node(1)).unwrap().keyspaces, ["orders"]);
+    assert_eq!(*world.leader.nodes().get(&node(1)).unwrap().labels.keyspaces(), ["orders"]);
 }
 
 #[tokio::test(start_paused = true)]

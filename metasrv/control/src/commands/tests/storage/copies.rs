@@ -26,7 +26,7 @@ impl World {
     /// Returns the storage id under which the datanode's current process is recorded.
     fn recorded_storage(&self, id: u64) -> Option<String> {
         let entry = self.leader.nodes().get(&node(id))?;
-        (entry.holder.current() == Some(self.process(id))).then(|| entry.storage.to_string())
+        (entry.process.current() == Some(self.process(id))).then(|| entry.storage.id().to_string())
     }
 }
 

@@ -1,6 +1,7 @@
 //! Checks that `fencing show` is correct for each datanode, even when heartbeats and responses cross on the
 //! wire.
 
+use metasrv_leader::testing::{Detail, grant, report};
 use metasrv_proto::admin::InstructionReply;
 use metasrv_proto::meta::MailboxMessage;
 use metasrv_proto::meta::mailbox_message::Payload;
@@ -12,9 +13,9 @@ impl World {
     /// allows that.
     async fn report(&self, id: u64, writes_on: bool) -> bool {
         self.send_heartbeats([id]).await;
-        self.leader.nodes().get_mut(&node(id)).unwrap().writes_past_lease = writes_on;
+        report(&self.leader, id, Detail::WritesPastLease(writes_on));
         let allowed =
-            self.leader.leases().grant(&node(id), self.process(id), self.routed(id)).unwrap().until_refused;
+            grant(&self.leader, &node(id), self.process(id), self.routed(id)).unwrap().until_refused;
         tokio::time::sleep(Duration::from_millis(500)).await;
         allowed
     }
@@ -53,8 +54,9 @@ async fn fencing_is_not_off_by_a_report_that_is_older_than_the_last_response() {
 #[tokio::test(start_paused = true)]
 async fn datanodes_that_need_leases_are_named() {
     let world = World::with_storages(&["s"; 3], 1).await;
+    let abilities = Abilities { fences: true, ..Default::default() };
     let declared =
-        Handshake { storage: "s", fences: true, writes_until_refused: Some(false), ..Default::default() };
+        Handshake { storage: "s", abilities, writes_until_refused: Some(false), ..Default::default() };
     world.leader.registrar().identify(&node(2), process(2), "h:2", declared, Duration::from_secs(1)).await;
     assert_eq!(world.lease_bound_nodes().await, ["datanode-2"]);
     world.advance(2, 1..=3).await;

@@ -13,7 +13,7 @@ async fn after_leader_change(refusing: &[u64]) -> World {
     world.set_failover(Some(Order::ResumeMs(600_000))).await.unwrap();
     REFUSING_NODES.set(refusing.to_vec());
     world.change_leader().await;
-    assert_eq!(world.leader.nodes().get(&node(1)).unwrap().port, ProbeState::Inherited);
+    assert_eq!(world.leader.nodes().get(&node(1)).unwrap().liveness.port(), ProbeState::Inherited);
     world
 }
 
@@ -65,5 +65,5 @@ async fn the_port_of_an_earlier_process_is_not_inherited() {
     world.send_heartbeats([1]).await;
     // The new process is recorded, but its lease is not written yet.
     world.change_leader().await;
-    assert_eq!(world.leader.nodes().get(&node(1)).unwrap().port, ProbeState::Unknown);
+    assert_eq!(world.leader.nodes().get(&node(1)).unwrap().liveness.port(), ProbeState::Unknown);
 }

@@ -13,8 +13,7 @@ async fn assert_fault(world: &World, fault: Option<Kind>) {
     for kind in [Kind::KeyspaceMissing, Kind::KeyspaceMisplaced] {
         assert_eq!(world.condition(kind).is_some(), fault == Some(kind), "{kind:?}");
     }
-    let obstacle =
-        world.leader().nodes().readiness_obstacle(&key(2), world.machine(2, |it| it.datanode.process));
+    let obstacle = world.readiness_obstacle(2, world.machine(2, |it| it.datanode.process));
     assert_eq!(obstacle.is_empty(), fault.is_none(), "{obstacle}");
 }
 
@@ -24,7 +23,7 @@ async fn the_remains_of_a_sidecar_leave_the_node_table() {
     let world = World::new(Installation::New, [Spec::default()]).await;
     let remains = [key(metasrv_core::automatic_id::new("jobs", 7).0), key(9)];
     sleep(30).await;
-    remains.iter().for_each(|key| drop(world.leader().nodes().entry(*key).or_default()));
+    remains.iter().for_each(|key| world.leader().registrar().reconcile_node(key, None));
     sleep(5).await;
     assert_eq!(remains.map(|key| world.leader().nodes().contains_key(&key)), [false, true]);
 }

@@ -246,7 +246,7 @@ async fn the_planner_uses_half_of_the_limits_and_writes_nothing_at_rest() {
     world.start(5, Spec::default());
     world.machine(5, |machine| machine.datanode.ignores.insert("open_candidate"));
     sleep(DELAY + 5).await;
-    assert_eq!(world.leader().nodes().get(&key(5)).unwrap().watched.len(), 2);
+    assert_eq!(world.leader().nodes().get(&key(5)).unwrap().regions.watched().len(), 2);
     world.machine(5, |machine| machine.datanode.ignores.clear());
     world.wait_until(5 * DELAY, World::is_even).await;
     sleep(10).await;

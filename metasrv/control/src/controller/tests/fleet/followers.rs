@@ -293,7 +293,7 @@ async fn a_datanode_without_support_neither_follows_nor_leads_while_another_can(
     assert_eq!((world.regions_of(4).len(), world.machine(4, |it| it.datanode.loads)), (0, 0));
     world.stop(3).await;
     assert_eq!(world.regions_of(4).len(), 12);
-    assert_eq!(world.leader().nodes().get(&key(4)).unwrap().takes_followers, Some(false));
+    assert_eq!(world.leader().nodes().get(&key(4)).unwrap().process.takes_followers(), Some(false));
 }
 
 #[tokio::test(start_paused = true)]

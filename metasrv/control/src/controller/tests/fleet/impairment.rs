@@ -160,8 +160,7 @@ async fn without_a_majority_regions_leave_only_on_an_operators_word() {
     world.cut_off(1, true);
     sleep(60).await;
     assert_eq!((world.counts(), world.status().await), (vec![16, 16], unhealthy(&[("storage_down", 0)])));
-    let checks_wanted =
-        [1, 2].map(|id| world.leader().nodes().get(&key(id)).unwrap().write_health.checks_wanted);
+    let checks_wanted = [1, 2].map(|id| world.leader().nodes().get(&key(id)).unwrap().health.checks_wanted());
     assert_eq!(checks_wanted, [false, true], "only the peer is told that another datanode fails");
     order(&world, Order::ResumeMs(600_000)).await;
     world.wait_until(2, |world| world.counts() == [0, 32]).await;
@@ -243,7 +242,7 @@ async fn a_leader_that_has_never_reached_a_port_says_that_it_cannot_tell() {
     assert_eq!((world.status().await.0.as_str(), world.failovers().await), ("healthy", Vec::new()));
     assert!(world.condition(Kind::PortUnreachable).is_some_and(|it| it.contains("cannot tell")));
     let process = world.machine(1, |machine| machine.datanode.process);
-    assert_eq!(world.leader().nodes().readiness_obstacle(&key(1), process), "");
+    assert_eq!(world.readiness_obstacle(1, process), "");
 }
 
 #[tokio::test(start_paused = true)]
@@ -271,13 +270,11 @@ async fn a_new_process_is_ready_only_when_the_leader_reaches_its_port() {
     let process = world.machine(3, |machine| machine.datanode.process);
     for _ in 0..100 {
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-        assert_ne!(world.leader().nodes().readiness_obstacle(&key(3), process), "");
+        assert_ne!(world.readiness_obstacle(3, process), "");
     }
-    assert!(world.leader().nodes().readiness_obstacle(&key(3), process).contains("cannot connect to h:3"));
+    assert!(world.readiness_obstacle(3, process).contains("cannot connect to h:3"));
     world.machine(3, |machine| machine.spec.listens = true);
-    world
-        .wait_until(10, |world| world.leader().nodes().readiness_obstacle(&key(3), process).is_empty())
-        .await;
+    world.wait_until(10, |world| world.readiness_obstacle(3, process).is_empty()).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,6 +9,7 @@ use metasrv_core::grant::Reported;
 use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId};
 use metasrv_core::stats::NodeStat;
 use metasrv_core::time::{BootTime, Clock};
+use metasrv_leader::Abilities;
 use metasrv_leader::Handshake;
 use metasrv_leader::mailbox::{HeartbeatMailbox, PushedResponse};
 use metasrv_proto::admin::{FollowerSet, RegionOutcome, RequestFailures, StorageChecks, WriteHealth};
@@ -206,13 +207,9 @@ impl Machines {
         else {
             return;
         };
-        let handshake = Handshake {
-            storage: spec.storage,
-            fences: spec.fences,
-            supports_ranges: true,
-            takes_followers: spec.follower_load_time.is_some(),
-            ..Default::default()
-        };
+        let (fences, takes_followers) = (spec.fences, spec.follower_load_time.is_some());
+        let abilities = Abilities { fences, takes_followers, supports_ranges: true, ..Default::default() };
+        let handshake = Handshake { storage: spec.storage, abilities, ..Default::default() };
         leader.registrar().identify(&node, process, &addr, handshake, Duration::from_secs(1)).await;
         let (mut running, now) = (self.running.lock(), self.clock.now());
         let Some(machine) = running.get_mut(&id).filter(|it| !it.is_frozen && !self.is_doomed(it)) else {
@@ -224,18 +221,18 @@ impl Machines {
             machine.storage_state = (!machine.hangs(), now);
         }
         let mut stats = machine.datanode.stats();
-        leader.reports().on_heartbeat(&node, Some(process), &addr, Some(&spec.info), now, 1);
-        leader.nodes().record_write_health(&node, process, Some(&machine.write_health(now)), now);
+        let mut locked = leader.reports().on_heartbeat(&node, Some(process), &addr, Some(&spec.info), now, 1);
+        leader.nodes().record_write_health(&mut locked, process, Some(&machine.write_health(now)), now);
         let followers = FollowerSet { warming_up: !machine.is_ready, ..machine.datanode.follower_set(now) };
         // Like the SDK, send only the digest while nothing changes. A list in every heartbeat would start a follower
         // pass each time, and hide an input that the monitor lacks.
         let digest = FollowerSet { complete: false, followers: Vec::new(), ..followers.clone() };
-        let mut reply = leader.followers().record_followers(&node, process, Some(&digest), false);
+        let mut reply = leader.followers().record_followers(&mut locked, process, Some(&digest), false);
         if reply.needs_list {
-            reply = leader.followers().record_followers(&node, process, Some(&followers), false);
+            reply = leader.followers().record_followers(&mut locked, process, Some(&followers), false);
         }
         machine.is_ready |= reply.is_ready;
-        leader.leases().record_watched_reports(&node, process, &stats, now);
+        leader.leases().record_watched_reports(&mut locked, process, &stats, now);
         if is_scheduled {
             stats.iter_mut().for_each(|stat| stat.wcus = (self.load_of.lock())(RegionId(stat.region_id)));
             let large = stats.iter_mut().filter(|stat| Some(RegionId(stat.region_id)) == *self.large.lock());
@@ -243,9 +240,9 @@ impl Machines {
             // The constant timestamp leaves the datanode's rates unknown.
             let approximate_bytes = stats.iter().map(|stat| stat.approximate_bytes + 1_000).sum();
             let totals = NodeStat { timestamp_ms: 1, approximate_bytes, ..NodeStat::default() };
-            leader.nodes().get_mut(&node).unwrap().throughput.record(&totals);
+            leader.reports().persist_stat(&mut locked, process, totals);
             leader.reports().record_loads(
-                &node,
+                &mut locked,
                 process,
                 stats.iter().map(|stat| stat.wcus).sum(),
                 &stats,
@@ -254,14 +251,15 @@ impl Machines {
         }
         let held =
             stats.iter().map(|stat| Reported { region: RegionId(stat.region_id), epoch: Epoch(stat.epoch) });
-        let Some(granted) = leader.leases().grant(&node, process, held.collect()) else { return };
+        let Some(granted) = leader.leases().grant(&mut locked, process, held.collect()) else { return };
         let hangs = machine.hangs();
         let datanode = &mut machine.datanode;
         granted.renewed.iter().for_each(|it| datanode.apply_lease(it.region, it.epoch, now + granted.lease));
         datanode.regions.retain(|region, _| !granted.closeable.contains(region));
-        for target in leader.opener().opening_targets(&node, &granted.to_open).iter().filter(|_| !hangs) {
+        for target in leader.opener().opening_targets(&locked, &granted.to_open).iter().filter(|_| !hangs) {
             datanode.open(RegionId(target.region_id), Epoch(target.epoch));
         }
+        drop(locked);
         self.refuse_damaged(id, datanode);
         if !leader.fencing().is_relied_on() {
             for Reported { region, .. } in &granted.renewed {

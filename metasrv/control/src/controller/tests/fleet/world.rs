@@ -12,6 +12,7 @@ use metasrv_core::id::{ClusterId, Fence, Incarnation, NodeId, RegionId};
 use metasrv_core::lease::LeadershipLease;
 use metasrv_core::time::{BootTime, Clock};
 use metasrv_leader::mailbox::{HeartbeatMailbox, PusherId, Pushers, ReplacementReceiver};
+use metasrv_leader::testing::new_regions;
 use metasrv_leader::{Candidate, ControlError, CreateError, NewKeyspace, NewRegions, take_over};
 use metasrv_proto::admin::{
     AutoSharding, CandidateRecord, EventsRecord, FencingRecord, InstallationRecord, KeyspaceSettings,
@@ -214,10 +215,16 @@ impl World {
         running.values().flat_map(of).collect()
     }
 
+    /// Returns the reason why a datanode's process is not ready, or an empty text.
+    pub fn readiness_obstacle(&self, id: u64, process: Incarnation) -> String {
+        let leader = self.leader();
+        leader.nodes().readiness_obstacle(leader.nodes().lock(&key(id)).as_deref(), process)
+    }
+
     /// Stops a datanode as SIGTERM does: its regions move away first.
     pub async fn stop(&mut self, id: u64) {
         let incarnation_nonce = self.machine(id, |machine| machine.datanode.process.nonce);
-        self.leader().nodes().get_mut(&key(id)).unwrap().is_leaving = true;
+        self.leader().registrar().announce_leave(&key(id), incarnation_nonce);
         self.send(LeaveRequest { node_id: id, incarnation_nonce, ..Default::default() }).await.unwrap();
         self.wait_until(30, |world| world.machine(id, |machine| machine.datanode.regions.is_empty())).await;
         self.kill(id);
@@ -255,8 +262,7 @@ impl World {
 
     pub async fn create(&self, count: usize, group: &str, on: Option<u64>) -> Result<(), CreateError> {
         let (cluster, on) = (ClusterId(0), on.map(NodeId));
-        let wanted =
-            NewRegions { cluster, on, count, group, reason: "", ranges: &[], zones: &[], followers: 0 };
+        let wanted = NewRegions { cluster, on, group, reason: "", ..new_regions(count) };
         self.leader().routes().create_regions(&self.pushers, &wanted).await.map(drop)
     }
 

@@ -1,0 +1,214 @@
+//! The process of a node: which one is recorded, what it can do, and whether it has exited.
+
+use std::time::Duration;
+
+use metasrv_core::failover::{ExitProof, Proof};
+use metasrv_core::id::Incarnation;
+use metasrv_core::incarnation::{AdmissionStatus, Directory, Holder, Holds};
+use metasrv_core::time::BootTime;
+use metasrv_proto::admin::{DirectoryLock, NodeRecord};
+
+use super::lease_key::LeaseKey;
+use super::past_lease::PastLeaseTracker;
+
+/// The abilities that a process declares in its handshake.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Abilities {
+    /// Whether the process's storage rejects writes with an older epoch.
+    pub fences: bool,
+    /// Whether the process checks the key of each write against the region's range.
+    pub supports_ranges: bool,
+    /// Whether the process can decline a split or merge.
+    pub checks_take_overs: bool,
+    /// Whether the process can list the regions in its storage.
+    pub lists_stored_regions: bool,
+    /// Whether the process supports followers.
+    pub takes_followers: bool,
+}
+
+/// Decides which process of a node may hold leases.
+#[derive(Default)]
+pub struct Process {
+    holder: Holder,
+    exit_proof: Option<Box<ExitProof>>,
+    is_recording: bool,
+    is_leaving: bool,
+    writes_past_lease: bool,
+    past_lease: PastLeaseTracker,
+    abilities: Abilities,
+    /// Whether a process of the node has connected in this term.
+    has_declared: bool,
+    directory_lock: Option<Box<DirectoryLock>>,
+    record_revision: i64,
+    /// The last process that was rejected because another one was serving under this node id.
+    rejected: Option<Box<Incarnation>>,
+}
+
+impl Process {
+    readers! {
+        /// The recorded process, its successor, and the time of its last grant.
+        holder: &Holder,
+        /// Whether the registrar is recording a process or raising epochs. No lease is granted meanwhile.
+        is_recording: bool,
+        /// Whether the recorded process has announced that it is shutting down.
+        is_leaving: bool,
+        /// Whether the process reports that it keeps writing after its leases expire.
+        writes_past_lease: bool,
+        /// Whether that report is up to date, and whether the process supports that mode.
+        past_lease: &PastLeaseTracker,
+        /// The abilities of the process.
+        abilities: Abilities,
+        /// The mod revision of the node's [`NodeRecord`]. 0 if there is no record.
+        record_revision: i64,
+    }
+
+    /// Returns the recorded process.
+    pub fn current(&self) -> Option<Incarnation> {
+        self.holder.current()
+    }
+
+    /// Returns whether `process` is the recorded one.
+    pub fn is(&self, process: Incarnation) -> bool {
+        self.current() == Some(process)
+    }
+
+    /// Returns whether the process supports followers. `None` until it has connected in this term.
+    pub fn takes_followers(&self) -> Option<bool> {
+        self.has_declared.then_some(self.abilities.takes_followers)
+    }
+
+    /// Returns whether a newer process waits to be recorded. The node's heartbeats are then those of that process.
+    pub fn has_successor(&self) -> bool {
+        self.holder.newest() != self.current()
+    }
+
+    /// Returns whether `process` may be granted leases now, leadership apart.
+    pub(crate) fn is_eligible(&self, process: Incarnation) -> bool {
+        !self.is_recording && self.holder.may_be_granted(process)
+    }
+
+    /// Returns the proof that a process of this node has exited.
+    pub fn exit_proof(&self) -> Option<ExitProof> {
+        self.exit_proof.as_deref().copied()
+    }
+
+    /// Returns the lock that the recorded process holds on its data directory.
+    pub(crate) fn directory_lock(&self) -> Option<&DirectoryLock> {
+        self.directory_lock.as_deref()
+    }
+
+    /// Returns whether `lock` equals the lock of the recorded process: the same data directory on the same
+    /// machine, with no reboot in between.
+    pub(crate) fn compare_directory(&self, lock: Option<&DirectoryLock>) -> Directory {
+        let is_valid = lock.is_some_and(|lock| lock.directory_id != 0 && !lock.boot_id.is_empty());
+        if is_valid && self.directory_lock() == lock { Directory::Same } else { Directory::Other }
+    }
+
+    /// Loads the process that an earlier term has recorded.
+    pub(super) fn inherit(&mut self, record: &NodeRecord, revision: i64) -> Incarnation {
+        let process = Incarnation { epoch: record.node_epoch, nonce: record.incarnation_nonce };
+        self.adopt_record(revision, Some(Holder::recorded(process)));
+        self.directory_lock = record.directory_lock.clone().map(Box::new);
+        self.past_lease = PastLeaseTracker::inherited();
+        if !record.ended.is_empty() {
+            self.holder.certify_end(process);
+            self.record_exit(process, revision);
+        }
+        process
+    }
+
+    /// Notes that the stored record has this revision, and names `holder` if that is known.
+    pub(crate) fn adopt_record(&mut self, revision: i64, holder: Option<Holder>) {
+        self.record_revision = revision;
+        if let Some(holder) = holder {
+            self.holder = holder;
+        }
+    }
+
+    /// Decides the admission of a process that has sent a heartbeat. `waits` has the two times of [`Holder::offer`].
+    pub(crate) fn offer(
+        &mut self,
+        process: Incarnation,
+        holds: Holds,
+        waits: (BootTime, Duration),
+        now: BootTime,
+    ) -> AdmissionStatus {
+        self.holder.offer(process, holds, waits.0, waits.1, now)
+    }
+
+    /// Suspends all grants until the registrar has handled a request for this node.
+    pub(crate) fn begin_recording(&mut self) {
+        self.is_recording = true;
+    }
+
+    /// Ends that suspension.
+    pub(crate) fn end_recording(&mut self) {
+        self.is_recording = false;
+    }
+
+    /// Makes `process` the recorded one, after the store has committed it at `revision`.
+    pub(super) fn admit(&mut self, process: Incarnation, lock: Option<DirectoryLock>, revision: i64) {
+        self.holder.record(process);
+        (self.record_revision, self.exit_proof, self.directory_lock) = (revision, None, lock.map(Box::new));
+        (self.is_recording, self.is_leaving, self.writes_past_lease) = (false, false, false);
+        (self.abilities.fences, self.past_lease) = (false, PastLeaseTracker::default());
+    }
+
+    /// Records the handshake of the recorded process.
+    pub(crate) fn declare(&mut self, abilities: Abilities, can_write_past_lease: Option<bool>) {
+        (self.abilities, self.has_declared) = (abilities, true);
+        self.past_lease.declare(can_write_past_lease);
+    }
+
+    /// Records that `process` was refused as a duplicate. Returns whether that is its first refusal.
+    pub(crate) fn reject(&mut self, process: Incarnation) -> bool {
+        self.rejected.replace(Box::new(process)).as_deref() != Some(&process)
+    }
+
+    /// Records that the process with this nonce is shutting down, if it is the recorded one.
+    pub(crate) fn announce_leave(&mut self, nonce: u64) {
+        self.is_leaving |= self.current().is_some_and(|it| it.nonce == nonce);
+    }
+
+    /// Ends all grants to the process with this nonce, and returns it, if it is the recorded one. The epoch is
+    /// ignored, because after a backward clock step a process has another one than its supervisor assigned.
+    pub(crate) fn certify_end(&mut self, nonce: u64) -> Option<Incarnation> {
+        let ended = self.current().filter(|recorded| nonce != 0 && recorded.nonce == nonce)?;
+        self.holder.certify_end(ended);
+        Some(ended)
+    }
+
+    /// Records that the store has committed the exit of `ended` at `revision`.
+    pub(crate) fn record_exit(&mut self, ended: Incarnation, revision: i64) {
+        self.record_revision = revision;
+        self.exit_proof = Some(Box::new(ExitProof { ended, proof: Proof::Reaped }));
+    }
+
+    /// Records that `by` holds the directory lock of the recorded process. Returns that process if its exit was unknown.
+    pub(crate) fn record_lock_taken(&mut self, by: Incarnation) -> Option<Incarnation> {
+        let ended = self.current()?;
+        self.holder.certify_end(ended);
+        let known = self.exit_proof.replace(Box::new(ExitProof { ended, proof: Proof::LockTaken { by } }));
+        known.is_none_or(|known| known.ended != ended).then_some(ended)
+    }
+
+    /// Records that the recorded process was granted a lease.
+    pub(crate) fn record_grant(&mut self, _: &LeaseKey, now: BootTime) {
+        self.holder.granted(now);
+    }
+
+    /// Records whether a heartbeat of the recorded process says that it writes past its leases.
+    pub(crate) fn report_past_lease(&mut self, writes_past_lease: bool) {
+        self.writes_past_lease = writes_past_lease;
+    }
+
+    /// Records whether a response lets the process write past its leases.
+    pub(crate) fn allow_past_lease(&mut self, _: &LeaseKey, allowed: bool) {
+        self.past_lease.record_heartbeat(self.writes_past_lease, allowed);
+    }
+
+    /// Returns the tracker of `process` for the exchange of a barrier, unless that process was replaced.
+    pub(super) fn barrier_of(&mut self, process: Incarnation) -> Option<&mut PastLeaseTracker> {
+        (self.current() == Some(process)).then_some(&mut self.past_lease)
+    }
+}
