@@ -11,6 +11,7 @@ pub mod crowd;
 pub mod defaults;
 pub mod echo;
 pub mod etcd_load;
+pub mod fleet;
 pub mod in_memory;
 pub mod keyspace;
 pub mod lane;

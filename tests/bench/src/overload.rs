@@ -183,7 +183,7 @@ async fn run_case(
         println!("the replicas got {used:.2} cores");
         let all = victim_id * REGIONS;
         let writable = || fleet.counts().0 + later_victim.as_ref().map_or(0, |it| it.counts().0);
-        let has_recovered = async || writable() == all && confirmed_regions(&world).await == all;
+        let has_recovered = async || writable() == all && world.confirmed_regions().await == all;
         wait_until(ended + RECOVERY_TIMEOUT, has_recovered).await
     };
     let change_leader = async {
@@ -270,15 +270,6 @@ async fn term(world: &World) -> u64 {
         highest = highest.max(replica.metric("metasrv_term").await.expect("the replica's metrics"));
     }
     highest as u64
-}
-
-async fn confirmed_regions(world: &World) -> u64 {
-    let mut confirmed = 0;
-    for replica in &world.replicas {
-        let assessment = replica.status().await.ok().and_then(|status| status.assessment);
-        confirmed = confirmed.max(assessment.map_or(0, |it| it.regions_confirmed));
-    }
-    confirmed
 }
 
 async fn has_failed_over(world: &World, node: u64) -> bool {

@@ -149,3 +149,10 @@ async fn the_sidecar_is_measured() {
     )
     .await;
 }
+
+/// Goal: datanodes that share connections keep their leases through the loss of the leader, and open the regions of dead ones.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_fleet_is_measured() {
+    let figures = figures_of("fleet", ["fleet_leader_cores", "fleet_status_s", "fleet_failover_s"]).await;
+    assert_eq!((&figures["fleet_datanodes"], &figures["fleet_false_failovers"]), (&60.into(), &0.into()));
+}

@@ -1,7 +1,7 @@
 //! A datanode that holds a row of regions, as the SDK of this repository speaks for one: all regions on its first stream,
 //! and from then on their digest, and those that have changed.
 //!
-//! It holds what the routes give it from the beginning, so that it is told to open nothing; each answer has to renew all of
+//! It holds what the routes give it from the beginning, so that it is told to open nothing unless it takes over regions; each answer has to renew all of
 //! it, or it is an error. What is always the same in a heartbeat was encoded once.
 
 use std::sync::Arc;
@@ -13,8 +13,10 @@ use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::procedure::instruction::{HeldAs, OpenRegion};
 use metasrv_core::time::BootTime;
 use metasrv_core::timing::usable_lease;
-use metasrv_proto::admin::{Capability, RegionSet, RegionStorage, StorageChecks, WriteHealth};
+use metasrv_proto::admin::instruction::Action;
+use metasrv_proto::admin::{Capability, Instruction, RegionSet, RegionStorage, StorageChecks, WriteHealth};
 use metasrv_proto::code;
+use metasrv_proto::meta::mailbox_message::Payload;
 use metasrv_proto::meta::{
     HeartbeatRequest, HeartbeatResponse, NodeInfo, Peer, RegionStat, RequestHeader, Role,
 };
@@ -74,6 +76,10 @@ impl std::fmt::Display for Failure {
 pub struct Datanode {
     id: u64,
     regions: std::ops::Range<u64>,
+    /// The regions that it has opened since, each with its epoch. `None` if an instruction is an error.
+    opened: Option<Vec<(u64, u64)>>,
+    /// Number of those that `digest` covers.
+    reported: usize,
     digest: Digest,
     process: (u64, u64),
     created: BootTime,
@@ -81,6 +87,8 @@ pub struct Datanode {
     term: u64,
     installation: u64,
     sequence: u64,
+    /// When the request with that number was sent.
+    sent_at: BootTime,
     /// It has to list all of its regions.
     lists: bool,
     /// Whether the last leader supports a handshake without the list.
@@ -128,6 +136,9 @@ impl Datanode {
             digest: Digest::from_regions(regions.clone().map(|region| (RegionId(region), held))),
             turn: regions.start,
             regions,
+            opened: None,
+            reported: 0,
+            sent_at: BootTime::ZERO,
             process: (metasrv_base::clock::wall_clock_ms(), rand::random::<u64>().max(1)),
             created: now(),
             term: 0,
@@ -165,6 +176,11 @@ impl Datanode {
         Datanode { is_busy: true, ..self }
     }
 
+    /// Makes the node open the regions that fail over to it.
+    pub fn takes_regions(self) -> Datanode {
+        Datanode { opened: Some(Vec::new()), ..self }
+    }
+
     /// Makes the node list its regions on each stream, and keep the lane's first interval, as released SDKs do.
     pub fn released(self) -> Datanode {
         Datanode { capabilities: &CAPABILITIES[..2], ..self }
@@ -178,13 +194,7 @@ impl Datanode {
     pub async fn begin(&mut self, connection: &mut GrpcStream) -> Result<bool, Failure> {
         connection.call(METHOD);
         self.sequence = 0;
-        (self.lane, self.lane_interval, self.stats_stride) = (None, Duration::ZERO, 1);
-        self.lists = !self.may_omit_list || self.regions.is_empty();
-        self.unsent = if self.lists { 0 } else { self.regions.end - self.regions.start };
-        self.constant = self.constant_part(true).encode_to_vec();
-        let leased = self.beat(connection).await;
-        self.constant = self.constant_part(false).encode_to_vec();
-        leased
+        self.beat(connection).await
     }
 
     /// Sends a heartbeat, and says whether the answer renews all regions.
@@ -193,23 +203,42 @@ impl Datanode {
     /// [`Failure`].
     pub async fn beat(&mut self, connection: &mut GrpcStream) -> Result<bool, Failure> {
         let ended = |error: std::io::Error| Failure::Ended(error.to_string());
-        (self.sequence, self.is_heartbeat_wanted) = (self.sequence + 1, false);
-        let sent_at = now();
-        self.write_request(sent_at);
-        connection.send(&self.request).await.map_err(ended)?;
+        connection.send(self.next_request(self.sequence == 0)).await.map_err(ended)?;
         loop {
-            let response =
-                match connection.next(|message| HeartbeatResponse::decode(message)).await.map_err(ended)? {
-                    Some(Ok(response)) => response,
-                    Some(Err(error)) => return Err(Failure::Wrong(format!("not a response: {error}"))),
-                    None => return Err(Failure::Ended("the stream has ended".to_owned())),
-                };
-            let is_answer = response.sequence == self.sequence;
-            let leased = self.take(response, sent_at)?;
-            if is_answer {
+            let received = connection.next(|message| self.receive(message)).await.map_err(ended)?;
+            if let Some(leased) =
+                received.ok_or_else(|| Failure::Ended("the stream has ended".to_owned()))??
+            {
                 return Ok(leased);
             }
         }
+    }
+
+    /// Returns the next heartbeat, which the caller must send now. `is_handshake` is set for the first one of a stream.
+    pub fn next_request(&mut self, is_handshake: bool) -> &[u8] {
+        if is_handshake {
+            self.sequence = 0;
+            (self.lane, self.lane_interval, self.stats_stride) = (None, Duration::ZERO, 1);
+            self.lists = !self.may_omit_list || self.regions.is_empty();
+            self.unsent = if self.lists { 0 } else { self.regions.end - self.regions.start };
+        }
+        if self.sequence <= 1 {
+            self.constant = self.constant_part(is_handshake).encode_to_vec();
+        }
+        (self.sequence, self.sent_at, self.is_heartbeat_wanted) = (self.sequence + 1, now(), false);
+        self.write_request(self.sent_at);
+        &self.request
+    }
+
+    /// Applies a message of the leader. If it is the response to the last heartbeat, returns whether it renews all regions.
+    ///
+    /// # Errors
+    /// [`Failure`].
+    pub fn receive(&mut self, message: &[u8]) -> Result<Option<bool>, Failure> {
+        let response = HeartbeatResponse::decode(message);
+        let response = response.map_err(|error| Failure::Wrong(format!("not a response: {error}")))?;
+        let is_answer = response.sequence == self.sequence;
+        Ok(Some(self.take(response, self.sent_at)?).filter(|_| is_answer))
     }
 
     /// The same until it is leased.
@@ -233,11 +262,8 @@ impl Datanode {
     pub async fn listen(&mut self, connection: &mut GrpcStream) -> Result<(), Failure> {
         let ended = |error: std::io::Error| Failure::Ended(error.to_string());
         connection.rest().await.map_err(ended)?;
-        match connection.next(|message| HeartbeatResponse::decode(message)).await.map_err(ended)? {
-            Some(Ok(response)) => self.take(response, BootTime::ZERO).map(drop),
-            Some(Err(error)) => Err(Failure::Wrong(format!("not a response: {error}"))),
-            None => Err(Failure::Ended("the stream has ended".to_owned())),
-        }
+        let received = connection.next(|message| self.receive(message)).await.map_err(ended)?;
+        received.ok_or_else(|| Failure::Ended("the stream has ended".to_owned()))?.map(drop)
     }
 
     fn constant_part(&self, is_handshake: bool) -> HeartbeatRequest {
@@ -289,7 +315,7 @@ impl Datanode {
         self.unsent = self.unsent.saturating_sub(changing);
         let listed = if self.lists { self.regions.clone() } else { self.turn..self.turn + changing };
         let figure = i64::try_from(self.sequence % 1_000).unwrap_or(0) * 100;
-        let region_stats = listed
+        let mut region_stats: Vec<RegionStat> = listed
             .map(|region| {
                 // The row goes round.
                 let region_id = self.regions.start + (region - self.regions.start) % count;
@@ -309,6 +335,19 @@ impl Datanode {
                 }
             })
             .collect();
+        if let Some(opened) = self.opened.as_ref().filter(|opened| self.lists || opened.len() > self.reported)
+        {
+            let unlisted = opened.iter().skip(if self.lists { 0 } else { self.reported });
+            region_stats.extend(unlisted.map(|&(region_id, epoch)| RegionStat {
+                region_id,
+                epoch,
+                ..RegionStat::default()
+            }));
+            let all = self.regions.clone().map(|id| (id, EPOCH)).chain(opened.iter().copied());
+            let held = all
+                .map(|(id, epoch)| (RegionId(id), OpenRegion { role: HeldAs::Leader, epoch: Epoch(epoch) }));
+            (self.digest, self.reported) = (Digest::from_regions(held), opened.len());
+        }
         self.turn += if self.lists { 0 } else { changing };
         let set = RegionSet {
             digest: self.digest.sum,
@@ -384,10 +423,26 @@ impl Datanode {
             self.stats_stride =
                 (Duration::from_millis(ms.into()).div_duration_f64(self.interval) as u64).max(1);
         }
-        if response.mailbox_message.is_some() {
-            return Err(Failure::Wrong(
-                "it is told to do something, though it holds what it should".to_owned(),
-            ));
+        match (response.mailbox_message.map(|message| message.payload), &mut self.opened) {
+            (None, _) => {}
+            (
+                Some(Some(Payload::Instruction(Instruction {
+                    action: Some(Action::OpenRegions(open)), ..
+                }))),
+                Some(opened),
+            ) => {
+                for target in open.regions.iter().map(|target| (target.region_id, target.epoch)) {
+                    if !opened.contains(&target) {
+                        opened.push(target);
+                        self.is_heartbeat_wanted = true;
+                    }
+                }
+            }
+            _ => {
+                return Err(Failure::Wrong(
+                    "it is told to do something, though it holds what it should".to_owned(),
+                ));
+            }
         }
         self.lists |= response.list_regions;
         let Some(lease) = response.region_lease else { return Ok(false) };

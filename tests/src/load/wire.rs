@@ -1,9 +1,10 @@
-//! gRPC by hand: one stream on one HTTP/2 connection, over a socket, with nothing between that costs anything.
+//! gRPC by hand: one stream on one HTTP/2 connection, or several in a [`SharedConnection`], over a socket, with nothing between that costs anything.
 //!
 //! A client made of the usual parts takes as much processor time for a heartbeat as the server does, and on a machine that
 //! both share half of what is measured would be the client. This one writes a frame and reads a frame. It keeps to the protocol
 //! (windows, settings, pings), and knows of headers only that they come: a status with which a stream ends is not read.
 
+use std::collections::HashMap;
 use std::io;
 use std::time::Duration;
 
@@ -67,6 +68,8 @@ pub struct GrpcStream {
     /// Bytes of answers that the other side was not told were taken up.
     taken: u32,
     ended: bool,
+    /// The input of each stream of a [`SharedConnection`].
+    shared: Option<HashMap<u32, Inbox>>,
     /// Bytes written to the socket, and read from it.
     pub bytes: (u64, u64),
 }
@@ -94,6 +97,7 @@ impl GrpcStream {
             windows: (FIRST_WINDOW, FIRST_WINDOW, FIRST_WINDOW),
             taken: 0,
             ended: false,
+            shared: None,
             bytes: (0, 0),
         };
         let mut settings = vec![0, 2, 0, 0, 0, 0];
@@ -244,7 +248,11 @@ impl GrpcStream {
     }
 
     fn take(&mut self, what: u8, flags: u8, stream: u32, payload: &[u8]) -> io::Result<()> {
-        let is_ours = stream == self.stream;
+        let is_ours = stream == self.stream && self.shared.is_none();
+        if let Some(inbox) = self.shared.as_mut().and_then(|inboxes| inboxes.get_mut(&stream)) {
+            inbox.bytes.extend(if what == kind::DATA { payload } else { &[] });
+            inbox.has_ended |= what == kind::RST_STREAM || (what <= kind::HEADERS && flags & END_STREAM != 0);
+        }
         match what {
             kind::DATA if flags & PADDED != 0 => return Err(broken("padding is not understood here")),
             kind::DATA => {
@@ -325,6 +333,76 @@ impl GrpcStream {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => return Err(error),
             }
+        }
+    }
+}
+
+/// The received bytes of one stream.
+#[derive(Default)]
+struct Inbox {
+    bytes: Vec<u8>,
+    has_ended: bool,
+}
+
+/// A connection with several streams. Each may have one small request in flight, so no window of the server ever fills.
+pub struct SharedConnection(GrpcStream);
+
+impl SharedConnection {
+    /// Connects, without opening a stream.
+    ///
+    /// # Errors
+    /// Nothing listens at `addr`.
+    pub async fn connect(addr: &str) -> io::Result<SharedConnection> {
+        let connection = GrpcStream::connect(addr).await?;
+        Ok(SharedConnection(GrpcStream { shared: Some(HashMap::new()), ..connection }))
+    }
+
+    /// Opens a stream, and returns its id.
+    pub fn open(&mut self, path: &str) -> u32 {
+        self.0.call(path);
+        self.0.shared.get_or_insert_default().insert(self.0.stream, Inbox::default());
+        self.0.stream
+    }
+
+    /// Cancels a stream.
+    pub fn close(&mut self, stream: u32) {
+        const CANCEL: u32 = 8;
+        self.0.shared.get_or_insert_default().remove(&stream);
+        self.0.frame(kind::RST_STREAM, 0, stream, &CANCEL.to_be_bytes());
+    }
+
+    /// Queues a message that fits into one frame.
+    pub fn send(&mut self, stream: u32, message: &[u8]) {
+        assert!(MESSAGE_HEAD + message.len() <= FRAME, "a message of {} bytes", message.len());
+        self.0.frame(
+            kind::DATA,
+            0,
+            stream,
+            &[&[0], &(message.len() as u32).to_be_bytes()[..], message].concat(),
+        );
+    }
+
+    /// Writes all that is queued, and then waits for input. Dropping the future loses nothing.
+    ///
+    /// # Errors
+    /// The connection has ended.
+    pub async fn exchange(&mut self) -> io::Result<()> {
+        self.0.flush().await?;
+        self.0.read().await?;
+        self.0.control()
+    }
+
+    /// Returns the next message that a stream has received, if it is complete.
+    ///
+    /// # Errors
+    /// The stream has ended.
+    pub fn receive(&mut self, stream: u32) -> io::Result<Option<Vec<u8>>> {
+        let Inbox { bytes, has_ended } = self.0.shared.get_or_insert_default().entry(stream).or_default();
+        let length = bytes.first_chunk().map(|[_, a, b, c, d]| u32::from_be_bytes([*a, *b, *c, *d]) as usize);
+        match length.map(|length| MESSAGE_HEAD + length).filter(|end| *end <= bytes.len()) {
+            Some(end) => Ok(Some(bytes.drain(..end).skip(MESSAGE_HEAD).collect())),
+            None if *has_ended => Err(broken("the stream has ended")),
+            None => Ok(None),
         }
     }
 }

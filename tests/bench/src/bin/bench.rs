@@ -4,6 +4,7 @@
 //! | --- | --- | --- |
 //! | `steady` | a steady heartbeat beside a bare echo, a lease in etcd, a session in ZooKeeper; memory; load of etcd | `steady.rs` |
 //! | `defaults` | the cost of busy datanodes with default settings, at two sizes and in both modes; bytes put into etcd | `defaults.rs` |
+//! | `fleet` | 10,000 to 100,000 datanodes with default settings: at rest, a killed leader, and a hundredth that die | `fleet.rs` |
 //! | `overload` | replicas, and then datanodes too, get half of the CPU time that they need | `overload.rs` |
 //! | `silence`, `lossy` | how soon a silent node is suspected; ten minutes of bad datagrams | `silence.rs` |
 //! | `storm` | a cold start with a million routes; a leader is killed under ten thousand nodes | `storm.rs` |
@@ -25,7 +26,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use metasrv_bench::{defaults, keyspace, limits, overload, silence, steady, storm};
+use metasrv_bench::{defaults, fleet, keyspace, limits, overload, silence, steady, storm};
 use metasrv_proto::admin::CreateRegionsRequest;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::figures::Figures;
@@ -48,10 +49,10 @@ struct Options {
     /// A few nodes for a few seconds: whether it works, not how well.
     #[arg(long)]
     quick: bool,
-    /// Only these parts: steady, defaults, overload, silence, lossy, storm, keyspace, object, shard, sidecar, streams, leaders
+    /// Only these parts: steady, defaults, fleet, overload, silence, lossy, storm, keyspace, object, shard, sidecar, streams, leaders
     #[arg(long, value_delimiter = ',', value_name = "PART,…")]
     only: Vec<Part>,
-    /// So many nodes in the parts steady, defaults and storm, in the place of 10,000; overload has 3,000 without it; silence and lossy take at most 1,000
+    /// So many nodes in the parts steady, defaults and storm, in the place of 10,000; overload has 3,000 without it; fleet then runs only this size; silence and lossy take at most 1,000
     #[arg(long)]
     nodes: Option<u64>,
     /// The figures go to figures/NAME.json in the target directory
@@ -65,6 +66,7 @@ struct Options {
 enum Part {
     Steady,
     Defaults,
+    Fleet,
     Overload,
     Silence,
     Lossy,
@@ -141,6 +143,10 @@ async fn run(options: Options) -> Result<(), String> {
     }
     if is_wanted(Part::Defaults) {
         defaults::run(tenth.min(size.nodes), size, &mut figures).await;
+    }
+    if is_wanted(Part::Fleet) {
+        let sizes = if options.quick { &fleet::QUICK_SIZES[..] } else { &fleet::SIZES };
+        fleet::run(options.nodes.as_ref().map_or(sizes, std::slice::from_ref), size, &mut figures).await?;
     }
     if is_wanted(Part::Overload) {
         let nodes = options.nodes.unwrap_or(overload::NODES).min(size.nodes);

@@ -44,6 +44,8 @@ pub fn directory() -> TempDir {
 pub struct World {
     pub replicas: Vec<Replica>,
     nodes: u64,
+    /// Number of regions of all datanodes together.
+    regions: u64,
     is_fenced: bool,
     /// The route changes that each replica had seen when the fleet was complete.
     settled_route_changes: Vec<f64>,
@@ -54,19 +56,25 @@ pub struct World {
 impl World {
     /// Starts the replicas. Failovers are held until [`World::settle`], because no datanode runs yet.
     pub async fn start(nodes: u64, is_fenced: bool) -> World {
+        World::start_with(nodes, REGIONS, is_fenced).await
+    }
+
+    /// Like [`World::start`], with `each` regions for each datanode.
+    pub async fn start_with(nodes: u64, each: u64, is_fenced: bool) -> World {
+        let regions = nodes * each;
         let directory = directory();
         let etcd = Etcd::start_at(vec![Place::here()], steady::quota(), directory.path()).await;
-        routes::write(&etcd, PREFIX, nodes, REGIONS).await;
+        routes::write(&etcd, PREFIX, nodes, each).await;
         let mut replicas: Vec<Replica> =
             ["one", "two", "three"].map(|name| replicas::replica(&etcd, name, PREFIX)).into();
         replicas[0].start(directory.path());
-        replicas::leads(&replicas[0], nodes * REGIONS).await;
+        replicas::leads(&replicas[0], regions).await;
         replicas::hold_failovers(&replicas[0]).await;
         for replica in &mut replicas[1..] {
             replica.start(directory.path());
             replicas::mirrors(replica).await;
         }
-        World { replicas, nodes, is_fenced, settled_route_changes: Vec::new(), etcd, directory }
+        World { replicas, nodes, regions, is_fenced, settled_route_changes: Vec::new(), etcd, directory }
     }
 
     /// Starts the replicas and a simulated fleet, and waits until it has settled.
@@ -76,7 +84,7 @@ impl World {
         let fleet = Fleet::start((1..=nodes).map(node).collect(), &world.replicas);
         world.settle(size).await;
         fleet.forget();
-        world.settled_route_changes = join_all(world.replicas.iter().map(route_changes)).await;
+        world.forget_moves().await;
         (world, fleet)
     }
 
@@ -86,7 +94,7 @@ impl World {
             let status =
                 self.replicas[self.leader().await].status().await.map_err(|status| status.to_string())?;
             let writable = status.assessment.map_or(0, |assessment| assessment.regions_confirmed);
-            if writable == self.nodes * REGIONS { Ok(()) } else { Err(format!("{writable} are")) }
+            if writable == self.regions { Ok(()) } else { Err(format!("{writable} are")) }
         })
         .await;
         if self.is_fenced {
@@ -108,7 +116,7 @@ impl World {
     }
 
     pub async fn leader(&self) -> usize {
-        replicas::leader(&self.replicas, self.nodes * REGIONS).await
+        replicas::leader(&self.replicas, self.regions).await
     }
 
     /// Returns the leader's CPU time for one datanode and one second, in microseconds, as the median of the rounds. A full round
@@ -131,6 +139,21 @@ impl World {
             self.nodes
         );
         median(rounds)
+    }
+
+    /// Returns the number of regions whose writers the leader confirms.
+    pub async fn confirmed_regions(&self) -> u64 {
+        let mut confirmed = 0;
+        for replica in self.replicas.iter().filter(|replica| replica.process.is_some()) {
+            let assessment = replica.status().await.ok().and_then(|status| status.assessment);
+            confirmed = confirmed.max(assessment.map_or(0, |it| it.regions_confirmed));
+        }
+        confirmed
+    }
+
+    /// Makes [`World::moved_regions`] count from now on.
+    pub async fn forget_moves(&mut self) {
+        self.settled_route_changes = join_all(self.replicas.iter().map(route_changes)).await;
     }
 
     /// Returns the number of route changes since the fleet was complete, as the running replicas have seen them.
