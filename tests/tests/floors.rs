@@ -31,7 +31,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
     (
         "metasrv/leader/src/nodes",
         &[
-            "contact hot_regions lease_record names readiness",
+            "contact hot_regions lease_record names readiness walks",
             "NodeTable",
             "locked LockedNode",
             "node Node",

@@ -91,16 +91,17 @@ impl Controller {
                 () = leader.control_loop().woken() => {}
                 () = tokio::time::sleep(wait) => {}
             }
-            // Results come first, so that a command sees the effects of the ones that were answered before
-            // it.
-            self.collect();
-            if let Some(request) = request {
-                self.serve(request);
-            }
-            if let Some(command) = command {
-                self.commands.dispatch(&mut self.state, command);
-            }
-            next_tick = self.tick();
+            next_tick = leader.nodes().run_walk(|| {
+                // Results come first, so that a command sees the effects of the ones that were answered before it.
+                self.collect();
+                if let Some(request) = request {
+                    self.serve(request);
+                }
+                if let Some(command) = command {
+                    self.commands.dispatch(&mut self.state, command);
+                }
+                self.tick()
+            });
         }
     }
 

@@ -48,6 +48,9 @@ use reopening::ReopenTracker;
 /// Interval between plans while their inputs are unchanged. Each plan walks the waiting regions.
 const REPLAN_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Minimum interval between plans, for every 10,000 datanodes after the first. Each plan also ranks all datanodes.
+const PLAN_GAP: Duration = Duration::from_millis(75);
+
 /// Maximum number of blocked regions whose reasons are kept for operators.
 const MAX_WAITING_REGIONS: usize = 100;
 
@@ -81,6 +84,8 @@ pub const SILENCE_GRACE_PERIOD: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub struct Failover {
     plan_at: BootTime,
+    /// The earliest time of the next plan, whatever happens before.
+    earliest_plan: BootTime,
     /// The datanodes whose regions could move at the last plan, and whether others were held. A change triggers a plan
     /// at once.
     last_inputs: Option<(BTreeSet<NodeKey>, bool)>,
@@ -186,7 +191,7 @@ impl Failover {
     /// Makes a plan if one is due, and starts its transactions.
     fn plan(&mut self, cx: &mut Context, now: BootTime) {
         if now >= self.report_at {
-            self.report_at = now + REPORT_INTERVAL;
+            self.report_at = now + cx.leader.nodes().walk_interval(REPORT_INTERVAL);
             cx.leader.opener().report_unserved(now);
             cx.leader.recovery().check_storages(now);
             cx.leader.report_unreadable_records(now);
@@ -217,7 +222,7 @@ impl Failover {
             }
             return;
         }
-        if now < self.retry_timer.until() {
+        if now < self.retry_timer.until().max(self.earliest_plan) {
             return;
         }
         let held = targets::remove_held(cx, &mut gone, now);
@@ -230,6 +235,7 @@ impl Failover {
         }
         self.plan_at =
             now + if cx.pools.doubted().next().is_none() { REPLAN_INTERVAL } else { TICK_INTERVAL };
+        self.earliest_plan = now + cx.leader.nodes().excess_time(PLAN_GAP);
         if !cx.settings.maintenance() {
             self.plan_page(cx, &inputs.0, &held, now);
         }
@@ -244,13 +250,16 @@ impl Failover {
             BrakeDecision::Paused { .. } => 0,
             BrakeDecision::Proceed { at_most } | BrakeDecision::ReapedOnly { at_most, .. } => at_most,
         });
+        // Each region of a group scans all datanodes, and the loop must not stall for longer in a larger fleet.
+        let weight = cx.leader.nodes().walk_weight();
+        let cost = |region: &RegionSnapshot| if region.group.is_some() { weight } else { 1 };
         let begin = self.cursor.take();
         let nodes = gone.iter().filter(|node| begin.is_none_or(|(last, _)| **node >= last));
         let mut page = Vec::new();
         for key in nodes {
             let after = begin.filter(|(last, _)| last == key).map(|(_, region)| region);
             let Some(lost) = self.snapshot_node(cx, key, after, budget, now) else { continue };
-            budget = budget.saturating_sub(lost.regions.len());
+            budget = budget.saturating_sub(lost.regions.iter().map(cost).sum());
             let last = lost.regions.last().map(|last| (*key, last.region));
             page.push(lost);
             if budget == 0 {

@@ -22,6 +22,7 @@ mod sparse;
 mod storage;
 mod stored_lease;
 mod throughput;
+mod walks;
 mod write_health;
 
 use std::collections::BTreeSet;
@@ -59,6 +60,7 @@ pub use readiness::HealthReply;
 pub(crate) use regions::{Blame, MAX_SAVED_REGIONS, MAX_TRACKED_FAILURES, describe_crashes};
 pub use storage::{FormerStorage, name_storage, original_storage};
 pub(crate) use storage::{derived_id, original_id};
+pub(crate) use stored_lease::MAX_SLOWDOWN;
 pub use write_health::{PortCheck, Standing, TroubledRegions};
 
 /// All nodes that the leader knows, connected or not.
@@ -73,6 +75,8 @@ pub struct NodeTable {
     silence_clock: Mutex<SilenceClock>,
     /// The heartbeat interval sent to nodes, in milliseconds.
     interval_ms: AtomicU64,
+    /// When a lease record was last queued on schedule. Lock this after a node's entry, never before.
+    lease_queued_at: Mutex<BootTime>,
     /// Nodes that may have regions which they cannot serve. Lock this after a node's entry, never before.
     unserved: Mutex<BTreeSet<NodeKey>>,
     /// Whether a node has reported a problem with its writes since the control loop's last review.
@@ -98,6 +102,7 @@ impl NodeTable {
             region_index: RwLock::new(region_index),
             silence_clock: Mutex::new(SilenceClock::new(timing.region_lease, MAX_TICK_GAP, term.clock.now())),
             interval_ms: AtomicU64::new(millis(timing.heartbeat_interval)),
+            lease_queued_at: Mutex::default(),
             unserved: Mutex::default(),
             health_review: AtomicBool::new(false),
             application_review: AtomicBool::new(false),

@@ -205,7 +205,7 @@ impl Opener {
                     entry.storage_name_of(*region),
                 );
                 found.raise(Kind::StorageMissing, &key.to_string(), &what, now);
-            } else {
+            } else if has_conditions {
                 found.clear(Kind::StorageMissing, &key.to_string());
             }
             self.quarantine.report_quarantined(&entry, now);
@@ -218,7 +218,7 @@ impl Opener {
                     failure.why
                 );
                 found.raise(Kind::OpeningsFail, &key.to_string(), &what, now);
-            } else {
+            } else if has_conditions {
                 found.clear(Kind::OpeningsFail, &key.to_string());
             }
         }

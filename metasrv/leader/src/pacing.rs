@@ -19,18 +19,12 @@ use metasrv_core::{lease_length, pacing};
 use parking_lot::RwLock;
 
 use crate::fencing::Fencing;
-use crate::nodes::NodeTable;
+use crate::nodes::{MAX_SLOWDOWN, NodeTable};
 use crate::term::TermHandles;
 
-/// Number of datanodes that may list changed statistics within one heartbeat interval.
-const STATS_NODES: usize = 250;
-
-/// Number of unchanged lease records that are rewritten within one region lease. Below this size each one is, so
-/// the watched key range never rests for longer, and no standby lists the store again.
-const REFRESHED_NODES: usize = 1_000;
-
-/// The largest factor by which either is slowed down.
-const MAX_SLOWDOWN: u8 = 10;
+/// Number of datanodes that may list changed statistics within one heartbeat interval, and whose unchanged lease
+/// records are rewritten within one region lease.
+const ROUTINE_NODES: usize = 250;
 
 /// Lag at which the leader of a large fleet sheds at once. That is half of [`BEHIND`].
 const EARLY_LAG: Duration = Duration::from_millis(100);
@@ -82,10 +76,13 @@ impl Pacing {
         self.term.leadership.lease_lengths().want(lease, lease, self.term.clock.as_ref());
     }
 
-    /// Starts shedding at the first sign of lag if the fleet is large. A second later, its queries of the standbys would add more
-    /// work than the heartbeats that bring it the longer leases. Call this in each tick of the control loop.
+    /// Starts shedding at the first sign of lag if the fleet is large and its leases can still grow. A second later, its
+    /// queries of the standbys would add more work than the heartbeats that bring it the longer leases.
+    /// Call this in each tick of the control loop.
     pub fn anticipate_overload(&self, now: BootTime) {
+        let leadership = &self.term.leadership;
         if self.is_lease_adaptive
+            && leadership.lease_lengths().granted() < lease_length::longest(leadership.timing().region_lease)
             && !self.is_shedding()
             && !self.response_deadline().is_zero()
             && self.term.metrics.lags.get().own.peak() >= EARLY_LAG
@@ -204,21 +201,17 @@ impl Pacing {
         Pace::All.adjusted(Fleet::new(nodes, nodes, true), heartbeat).interval(heartbeat, true)
     }
 
-    fn slowdown(&self, full_rate_nodes: usize) -> u8 {
+    /// Returns the factor by which changed statistics and rewrites of unchanged lease records are slowed down.
+    pub(crate) fn slowdown(&self) -> u8 {
         let weight = if self.is_shedding() { MAX_SLOWDOWN.into() } else { 1 };
         let factor =
-            self.live_datanodes.load(Ordering::Relaxed).saturating_mul(weight).div_ceil(full_rate_nodes);
+            self.live_datanodes.load(Ordering::Relaxed).saturating_mul(weight).div_ceil(ROUTINE_NODES);
         u8::try_from(factor).unwrap_or(u8::MAX).clamp(1, MAX_SLOWDOWN)
-    }
-
-    /// Returns the factor by which rewrites of unchanged lease records are slowed down.
-    pub(crate) fn lease_slowdown(&self) -> u8 {
-        self.slowdown(REFRESHED_NODES)
     }
 
     /// Returns the minimum time between two lists of a datanode's changed statistics, or zero for no limit.
     pub fn stats_interval(&self) -> Duration {
-        match self.slowdown(STATS_NODES) {
+        match self.slowdown() {
             1 => Duration::ZERO,
             factor => self.nodes.heartbeat_interval().saturating_mul(factor.into()),
         }

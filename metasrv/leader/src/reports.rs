@@ -115,7 +115,7 @@ impl Reports {
         if node.role == Role::Datanode {
             entry.liveness.record_arrival(self.nodes.heartbeat_interval(), &self.nodes.silence_clock(), now);
         }
-        self.nodes.store_lease((node, entry), (is_first, has_changed), || self.pacing.lease_slowdown(), now);
+        self.nodes.store_lease((node, entry), (is_first, has_changed), || self.pacing.slowdown(), now);
         locked
     }
 

@@ -26,7 +26,7 @@ pub async fn run(small: u64, size: Size, figures: &mut Figures) {
     let control_us = etcd_keepalive(size.with_nodes(small)).await;
     figures.add("default_etcd_keepalive_cpu_us", control_us, "us");
     let (mut growth, mut moved, mut expired) = (0.0_f64, 0.0, 0);
-    for (mode, is_fenced, goal) in [("default", false, 0.5), ("fenced", true, 0.9)] {
+    for (mode, is_fenced, goal) in [("default", false, 0.5), ("fenced", true, 0.8)] {
         println!(
             "{small} simulated datanodes, then {small} on the SDK, then {} simulated ones; {mode}:",
             size.nodes

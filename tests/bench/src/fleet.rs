@@ -31,6 +31,9 @@ const REGIONS: u64 = 5;
 /// Number of datanodes that die together. In a small fleet it is a tenth, which does not engage the brake.
 const DYING: u64 = 1_000;
 
+/// Memory of one gRPC connection on a server, as the part `steady` measures it.
+const CONNECTION_KIB: u64 = 25;
+
 /// Time limit for each wait.
 const TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -43,6 +46,8 @@ struct Outcome {
     nodes: u64,
     cores: f64,
     memory_bytes: u64,
+    /// Number of checks at rest that found the leader overloaded.
+    shedding_checks: u64,
     /// Duration of `metactl status`.
     status: Duration,
     /// Time until the console shows all datanodes.
@@ -62,6 +67,7 @@ struct Outcome {
 /// # Errors
 /// A count has missed its bound, or the limit of open files is too low.
 pub async fn run(sizes: &[u64], size: Size, figures: &mut Figures) -> Result<(), String> {
+    println!("a connection for each datanode would add about {CONNECTION_KIB} KiB to its memory");
     let mut outcomes = Vec::new();
     for nodes in sizes.iter().map(|nodes| nodes.max(&20).next_multiple_of(PER_CONNECTION as u64)) {
         let connections = nodes / PER_CONNECTION as u64;
@@ -71,8 +77,9 @@ pub async fn run(sizes: &[u64], size: Size, figures: &mut Figures) -> Result<(),
         println!(
             "{nodes} simulated datanodes with {REGIONS} regions each, {PER_CONNECTION} on a connection:"
         );
-        outcomes.push(measure(nodes, size).await?);
-        println!("{:.2?}", outcomes.last());
+        let outcome = measure(nodes, size).await?;
+        println!("{outcome:.2?}");
+        outcomes.push(outcome);
     }
     let (Some(first), Some(last)) = (outcomes.first(), outcomes.last()) else { return Ok(()) };
     let growth = |of: fn(&Outcome) -> f64| of(last) / count(last.nodes) / (of(first) / count(first.nodes));
@@ -85,6 +92,7 @@ pub async fn run(sizes: &[u64], size: Size, figures: &mut Figures) -> Result<(),
         ("fleet_leader_cores", last.cores, "cores", 1.0),
         ("fleet_cpu_growth", growth(|it| it.cores), "ratio", 1.2),
         ("fleet_memory_growth", growth(|it| count(it.memory_bytes)), "ratio", 1.2),
+        ("fleet_shedding_at_rest", count(last.shedding_checks), "checks", 0.0),
         ("fleet_status_s", last.status.as_secs_f64(), "s", 2.0),
     ] {
         judge(figures, name, value, unit, Goal::AtMost(bound));
@@ -109,11 +117,28 @@ async fn measure(nodes: u64, size: Size) -> Result<Outcome, String> {
     println!("all have a lease after {start:.1?}");
     world.settle(size).await;
     // The leader may have shed load during the start.
-    sleep(size.paced).await;
+    let is_shedding = async |world: &World| {
+        let status = world.replicas[world.leader().await].status().await;
+        status
+            .ok()
+            .is_none_or(|it| it.conditions.iter().any(|condition| condition.name == "leader_overloaded"))
+    };
+    wait_for(&fleet, "a leader that keeps up", async || u64::from(is_shedding(&world).await) * nodes).await?;
     fleet.take_expired();
     world.forget_moves().await;
 
-    let cores = world.leader_cpu_per_node(Size { round: size.round / 2, ..size }).await * count(nodes) / 1e6;
+    // A leader sheds for at least 10 s, so a check in each round cannot miss it.
+    let count_shedding = async {
+        let mut rounds = 0;
+        for _ in 0..size.rounds {
+            sleep(size.round).await;
+            rounds += u64::from(is_shedding(&world).await);
+        }
+        rounds
+    };
+    let (node_us, shedding_checks) =
+        tokio::join!(world.leader_cpu_per_node(Size { round: size.round / 2, ..size }), count_shedding);
+    let cores = node_us * count(nodes) / 1e6;
     let leader = &world.replicas[world.leader().await];
     let memory_bytes = leader.process().memory_bytes();
     let mut statuses = Vec::new();
@@ -130,8 +155,14 @@ async fn measure(nodes: u64, size: Size) -> Result<Outcome, String> {
     let http = Http::at(&leader.http_addr());
     let unlisted = async || nodes - http.get("/overview").await.1["datanodes"].as_u64().unwrap_or(0);
     let console = wait_for(&fleet, "a place in the console", unlisted).await?;
+    let shedding_checks = shedding_checks + u64::from(is_shedding(&world).await);
     let at_rest = fleet.take_expired();
     println!("at rest: {cores:.2} cores, {} MiB, {at_rest} expired leases", memory_bytes >> 20);
+    for replica in &world.replicas {
+        let page = replica.metrics().await?;
+        let relists = page.lines().filter(|line| line.contains("_restarts_total{") && !line.ends_with(" 0"));
+        relists.for_each(|line| println!("replica {} has listed the store again: {line}", replica.name));
+    }
 
     let term = world.kill_leader().await;
     let takeover = wait_for(&fleet, "a lease of the new leader", async || fleet.unleased_after(term)).await?;
@@ -152,6 +183,7 @@ async fn measure(nodes: u64, size: Size) -> Result<Outcome, String> {
         nodes,
         cores,
         memory_bytes,
+        shedding_checks,
         status: Duration::from_secs_f64(median(statuses)),
         console,
         takeover,

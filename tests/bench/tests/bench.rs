@@ -62,6 +62,7 @@ async fn the_default_settings_are_measured() {
         "default_cpu_growth_at_10x",
         "default_expired_leases",
         "etcd_bytes_per_busy_node_s",
+        "etcd_bytes_per_idle_node_s",
     ];
     assert_eq!(figures_of("defaults", names).await["default_false_failovers"], 0);
 }

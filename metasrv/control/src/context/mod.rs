@@ -102,15 +102,13 @@ impl Context {
     }
 
     /// Returns the time that a monitor lets pass between two walks over all nodes, however often the loop wakes.
-    /// The gap is zero below 100 nodes, and at most [`TICK_INTERVAL`] unless the leader sheds.
+    /// The gap is zero below 100 nodes.
     pub fn walk_gap(&self) -> Duration {
         let nodes = u32::try_from(self.leader.nodes().len()).unwrap_or(u32::MAX);
-        let (per_node, most) = if self.leader.pacing().is_shedding() {
-            SHEDDING_WALK_GAPS
-        } else {
-            (WALK_GAP_PER_NODE, TICK_INTERVAL)
-        };
-        per_node.saturating_mul(nodes - nodes % 100).min(most)
+        let gap = |per_node: Duration| per_node.saturating_mul(nodes - nodes % 100);
+        let (per_node, most) =
+            if self.leader.pacing().is_shedding() { SHEDDING_WALK_GAPS } else { Default::default() };
+        gap(WALK_GAP_PER_NODE).max(gap(per_node).min(most))
     }
 
     /// Copies the balancing mode to the node table, where placement reads it.

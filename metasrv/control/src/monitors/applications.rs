@@ -58,7 +58,8 @@ impl ApplicationMonitor {
             return;
         }
         self.known = known;
-        (self.earliest_at, self.due_at) = (now + MIN_INTERVAL + cx.walk_gap() * 10, now + IDLE_INTERVAL);
+        self.earliest_at = now + MIN_INTERVAL + cx.walk_gap() * 10;
+        self.due_at = now + cx.leader.nodes().walk_interval(IDLE_INTERVAL);
         cx.leader.crash_loops().review(|name| self.known.values().any(|it| it.name == name), now);
         let applications = find_applications(cx, now);
         let names = applications.keys().map(|(name, _)| name.as_str()).collect();

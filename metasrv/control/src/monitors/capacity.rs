@@ -40,7 +40,7 @@ impl CapacityMonitor {
         if now < self.next_update {
             return;
         }
-        self.next_update = now + UPDATE_INTERVAL;
+        self.next_update = now + cx.leader.nodes().walk_interval(UPDATE_INTERVAL);
         let mut pools: BTreeMap<(ClusterId, Arc<str>), Pool> = BTreeMap::new();
         for entry in cx.leader.nodes().datanodes() {
             let pool = pools.entry((entry.key().cluster, Arc::clone(entry.storage.id()))).or_default();

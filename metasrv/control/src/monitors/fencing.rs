@@ -115,7 +115,7 @@ impl FencingSwitch {
     pub fn tick(&mut self, cx: &Context, now: BootTime) {
         self.tasks.take_results();
         if now >= self.check_exemptions_at {
-            self.check_exemptions_at = now + EXEMPTION_CHECK_INTERVAL;
+            self.check_exemptions_at = now + cx.leader.nodes().walk_interval(EXEMPTION_CHECK_INTERVAL);
             self.end_exemptions(&cx.leader);
         }
         let leader = Arc::clone(&cx.leader);

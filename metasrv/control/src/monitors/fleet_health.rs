@@ -5,7 +5,7 @@
 //! therefore still counts until it has been silent for a whole lease, as it would without that mode.
 //!
 //! A count walks all nodes, and the control loop ticks hundreds of times per second during a drain. So the
-//! count runs only ten times per second, which is as fast as silence can be detected. It also runs when a
+//! count runs at most ten times per second, which is as fast as silence can be detected. It also runs when a
 //! process is known to have ended or a datanode's regions have moved away, after [`Context::walk_gap`] at most.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,7 +67,7 @@ impl FleetMonitor {
             self.count(cx, now);
         }
         if now >= self.check_at {
-            self.check_at = now + CHECK_INTERVAL.max(cx.walk_gap() * 5);
+            self.check_at = now + cx.leader.nodes().walk_interval(CHECK_INTERVAL).max(cx.walk_gap() * 5);
             cx.leader.registrar().check_storage_copies(now);
             fencing::report_lease_bound(&cx.leader, now);
         }

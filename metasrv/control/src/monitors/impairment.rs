@@ -79,7 +79,7 @@ impl ImpairmentMonitor {
         if now < self.next_review || !(cx.leader.nodes().take_health_review() || self.is_active) {
             return;
         }
-        self.next_review = now + REVIEW_INTERVAL;
+        self.next_review = now + cx.leader.nodes().walk_interval(REVIEW_INTERVAL);
         let mut clusters = snapshot_nodes(&cx.leader, now);
         for cluster in cx.impairment.guards.keys() {
             clusters.entry(*cluster).or_default();

@@ -47,7 +47,7 @@ impl TakeOverMonitor {
         }
         self.check_at = now + CHECK_INTERVAL;
         if now >= self.scan_at && !leader.keyspaces().ready_keyspaces().is_empty() {
-            self.scan_at = now + SCAN_INTERVAL;
+            self.scan_at = now + leader.nodes().walk_interval(SCAN_INTERVAL);
             for entry in leader.nodes().iter() {
                 for (id, _) in
                     entry.regions.iter().filter(|(_, region)| region.attributes.takes_over.is_some())

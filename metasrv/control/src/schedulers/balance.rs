@@ -190,7 +190,8 @@ impl Scheduler for BalanceScheduler {
         let events = events.chain(has_warning.then_some(now + WARNING_INTERVAL));
         self.next_run = events.filter(|at| *at > now).fold(self.sharding.next_round(), BootTime::min);
         let interval = INTERVAL_PER_REGION.saturating_mul(u32::try_from(view.regions()).unwrap_or(u32::MAX));
-        self.earliest_run = (now + interval.max(MIN_INTERVAL)).min(self.sharding.next_round());
+        let interval = view.leader.nodes().walk_interval(interval.max(MIN_INTERVAL));
+        self.earliest_run = (now + interval).min(self.sharding.next_round());
         (self.was_on, self.warn_at) = (view.balance_mode == BalanceMode::On, now);
         plan
     }

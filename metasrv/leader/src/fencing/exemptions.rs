@@ -63,7 +63,9 @@ impl Fencing {
         let mut storages: BTreeMap<String, Members> = BTreeMap::new();
         let mut add = |storage: &str, is_connected, fences, has_regions| {
             let storage = original_storage(storage);
-            if !storage.is_empty() && is_wanted(storage) {
+            if let Some(members) = storages.get_mut(storage) {
+                members.add(is_connected, fences, has_regions);
+            } else if !storage.is_empty() && is_wanted(storage) {
                 storages.entry(storage.to_owned()).or_default().add(is_connected, fences, has_regions);
             }
         };

@@ -9,6 +9,10 @@ use metasrv_store::schema::record;
 
 use super::NodeTable;
 use super::node::Node;
+use super::stored_lease::MAX_SLOWDOWN;
+
+/// Number of served states for which a record is rewritten one lease period later, while it is unchanged.
+const STATES_PER_SKIP: usize = 16;
 
 impl NodeTable {
     /// Queues the node's lease record if it lacks reported states.
@@ -36,8 +40,17 @@ impl NodeTable {
             return;
         }
         let hash = content_hash(node);
-        if (is_urgent || !node.stored_lease.skip(hash, now + period)) && self.queue_lease(key, node) {
-            node.stored_lease.record_write(key, (hash, slowdown()), self.term.number(), now + period);
+        // Some record must be written in each period, or the standbys would doubt their watches and list the store.
+        let may_skip = !is_urgent && now.since(*self.lease_queued_at.lock()) < period;
+        if !(may_skip && node.stored_lease.skip(hash, now + period)) && self.queue_lease(key, node) {
+            let by_size = (1 + node.storage.served().len() / STATES_PER_SKIP).min(MAX_SLOWDOWN.into()) as u8;
+            node.stored_lease.record_write(
+                key,
+                (hash, slowdown().max(by_size)),
+                self.term.number(),
+                now + period,
+            );
+            *self.lease_queued_at.lock() = now;
         }
     }
 

@@ -1,9 +1,12 @@
-//! The schedule of a node's lease record. A large fleet rewrites unchanged records less often.
+//! The schedule of a node's lease record. An unchanged record is rewritten less often if it or the fleet is large.
 
 use std::time::Duration;
 
 use metasrv_core::id::{NodeKey, Term};
 use metasrv_core::time::BootTime;
+
+/// The largest factor by which routine work for a node is slowed down.
+pub(crate) const MAX_SLOWDOWN: u8 = 10;
 
 /// Decides when a node's lease record is written next.
 #[derive(Default)]

@@ -33,6 +33,7 @@ use metasrv_store::store::fenced::CommitError;
 use tonic::{Request, Response, Status};
 use tracing::Instrument as _;
 
+use super::fleet_counts::FleetCounter;
 use super::standby_view::StandbyReader;
 use super::verdict::Assessor;
 use super::{grpc_status, nodes, regions};
@@ -50,6 +51,7 @@ pub struct AdminService {
     store: Arc<dyn Store>,
     keys: Keys,
     assessor: Arc<Assessor>,
+    counter: FleetCounter,
 }
 
 type ListStream<T> = Pin<Box<dyn futures_util::Stream<Item = Result<T, Status>> + Send>>;
@@ -63,7 +65,7 @@ impl AdminService {
         keys: Keys,
         assessor: Arc<Assessor>,
     ) -> AdminService {
-        AdminService { shared, name, store, keys, assessor }
+        AdminService { shared, name, store, keys, assessor, counter: FleetCounter::default() }
     }
 
     fn leader(&self) -> Result<Arc<ActiveLeader>, Status> {
@@ -176,29 +178,6 @@ impl AdminService {
         ListMembersResponse { members, age_ms: age.map_or(0, millis), missing: view.missing.clone() }
     }
 
-    fn fencing_summary(&self, leader: &ActiveLeader) -> FencingSummary {
-        let state = leader.fencing().state();
-        FencingSummary {
-            state: state.name().to_owned(),
-            available: state == FencingMode::Off && self.can_switch_fencing_on(leader),
-            lease_ms: millis(leader.leadership().timing().region_lease),
-            exempt_storages: u32::try_from(leader.fencing().exempt_storages().len()).unwrap_or(u32::MAX),
-        }
-    }
-
-    /// Returns whether a datanode fences, and `metactl fencing on` would accept all datanodes. A
-    /// disconnected datanode counts only if it has regions.
-    fn can_switch_fencing_on(&self, leader: &ActiveLeader) -> bool {
-        let plan = leader.fencing().plan_fencing();
-        let mut datanodes = leader.nodes().datanodes();
-        plan.has_fencing
-            && datanodes.all(|node| match self.shared.group.pushers().is_connected(node.key()) {
-                _ if plan.exempts(node.storage.id()) => true,
-                true => node.process.abilities().fences,
-                false => node.regions.is_empty(),
-            })
-    }
-
     /// Returns this replica's status, with its assessment of the cluster.
     pub async fn assessed_status(&self, request: &GetStatusRequest) -> GetStatusResponse {
         let assessment = Some(self.assessor.assess().await);
@@ -247,7 +226,14 @@ impl AdminService {
             status.installation = leader.leadership().installation();
             status.complete_region_id = leader.complete_region_id();
             status.heartbeats = leader.reports().heartbeat_count();
-            status.fencing = Some(self.fencing_summary(&leader));
+            let (counts, mode) =
+                (self.counter.count(&leader, self.shared.group.pushers()), leader.fencing().state());
+            status.fencing = Some(FencingSummary {
+                state: mode.name().to_owned(),
+                available: mode == FencingMode::Off && counts.can_fence,
+                lease_ms: millis(leader.leadership().timing().region_lease),
+                exempt_storages: u32::try_from(leader.fencing().exempt_storages().len()).unwrap_or(u32::MAX),
+            });
             status.heartbeat_interval_ms = millis(leader.nodes().heartbeat_interval());
             status.configured_interval_ms = millis(leader.leadership().timing().heartbeat_interval);
             status.region_lease_ms = millis(leader.leadership().lease_lengths().granted());
@@ -259,13 +245,8 @@ impl AdminService {
             [status.followers_wanted, status.followers_warm] = ["wanted", "warm"]
                 .map(|state| self.shared.metrics.followers.with_label_values(&[state]).get().unsigned_abs());
             status.nodes_connected = nodes::as_u64(self.shared.group.pushers().len());
-            for entry in leader.nodes().iter() {
-                status.nodes = status.nodes.saturating_add(1);
-                status.regions = status.regions.saturating_add(nodes::as_u64(entry.regions.len()));
-                status.regions_writable = status
-                    .regions_writable
-                    .saturating_add(nodes::as_u64(nodes::count_writable(&entry, &leader, now)));
-            }
+            (status.nodes, status.regions, status.regions_writable) =
+                (counts.nodes, counts.regions, counts.writable);
         }
         status
     }

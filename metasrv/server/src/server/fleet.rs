@@ -47,25 +47,32 @@ impl FleetSampler {
         let counts =
             [status.term, status.nodes, status.nodes_connected, status.regions, status.regions_writable];
         (self.nodes_age, self.loads_age) = (self.nodes_age + 1, self.loads_age + 1);
-        if brief && leader.nodes().len() > MAX_TRACKED_NODES {
+        let is_summed = brief && leader.nodes().len() > MAX_TRACKED_NODES;
+        // A change is shown at once, unless the fleet is large.
+        let is_due = self.nodes_age >= leader.nodes().walk_weight();
+        if is_summed && (is_due || !self.fleet.head.summed) {
             let now = leader.clock().now();
             let heard =
                 leader.nodes().iter().filter(|node| leader.nodes().contact(node, now) == Contact::Heard);
-            self.fleet = Fleet::summed(
-                FleetState::default(),
-                heard.map(|node| node.load.throughput().rates_and_size()),
-            );
-        } else if counts != self.counts || self.nodes_age * NODES_PER_SECOND >= self.fleet.nodes.len() {
+            let loads = heard.map(|node| node.load.throughput().rates_and_size());
+            self.fleet = leader.nodes().run_walk(|| Fleet::summed(FleetState::default(), loads));
+            self.nodes_age = 0;
+        } else if !is_summed
+            && ((is_due && counts != self.counts)
+                || self.nodes_age * NODES_PER_SECOND >= self.fleet.nodes.len())
+        {
             let listed = nodes::list_nodes(&leader, shared.group.pushers(), PersistedNodeInfo::default())
                 .await
                 .ok()?;
-            let mut fleet = Fleet::from_nodes(listed);
-            let is_small =
-                status.regions <= MAX_DETAILED_REGIONS && fleet.datanodes().count() <= MAX_DATANODE_ROWS;
-            for state in Arc::make_mut(&mut fleet.nodes) {
-                add_datanode_details(&leader, state, is_small);
-            }
-            self.merge_sample(fleet);
+            leader.nodes().run_walk(|| {
+                let mut fleet = Fleet::from_nodes(listed);
+                let is_small =
+                    status.regions <= MAX_DETAILED_REGIONS && fleet.datanodes().count() <= MAX_DATANODE_ROWS;
+                for state in Arc::make_mut(&mut fleet.nodes) {
+                    add_datanode_details(&leader, state, is_small);
+                }
+                self.merge_sample(fleet);
+            });
             (self.counts, self.nodes_age) = (counts, 0);
         }
         let control = leader.control();

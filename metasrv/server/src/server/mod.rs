@@ -7,6 +7,7 @@ mod environment;
 mod error;
 mod exempt;
 mod fleet;
+mod fleet_counts;
 mod grpc_status;
 mod health;
 mod history;

@@ -1,6 +1,6 @@
 //! Builds the node and region entries of list responses, from the leader's state and the store.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use metasrv_control::{ActiveLeader, health_name};
@@ -67,13 +67,22 @@ pub async fn read_persisted(store: &dyn Store, keys: &Keys) -> Result<PersistedN
 pub async fn list_nodes(
     leader: &ActiveLeader,
     pushers: &Pushers,
-    (stats, leases): PersistedNodeInfo,
+    persisted: PersistedNodeInfo,
 ) -> Result<Vec<admin::Node>, Status> {
     let duties = leader
         .control()
         .send(metasrv_control::commands::ListScheduling)
         .await
         .map_err(grpc_status::from_control_error)?;
+    Ok(leader.nodes().run_walk(|| describe_nodes(leader, pushers, &duties, persisted)))
+}
+
+fn describe_nodes(
+    leader: &ActiveLeader,
+    pushers: &Pushers,
+    duties: &BTreeMap<NodeKey, NodeScheduling>,
+    (stats, leases): PersistedNodeInfo,
+) -> Vec<admin::Node> {
     let listening = leader.nodes().silence_clock();
     let now = leader.clock().now();
     let mut nodes: Vec<(NodeKey, admin::Node)> = leader
@@ -146,7 +155,7 @@ pub async fn list_nodes(
         })
         .collect();
     nodes.sort_unstable_by_key(|(key, _)| *key);
-    Ok(nodes.into_iter().map(|(_, node)| node).collect())
+    nodes.into_iter().map(|(_, node)| node).collect()
 }
 
 /// Returns the result of a datanode's latest storage check, or an empty string if it reports none.

@@ -71,7 +71,7 @@ pub const LAYOUT: &[KeyKind] = &[
         pattern: "lease/ROLE/CLUSTER/ID",
         record: "NodeLeaseRecord",
         description: "A node's address and the time of its last activity. The leader updates the key once \
-                      per lease period (the setting `region-lease`).",
+                      per lease period (the setting `region-lease`), and less often if the record or the fleet is large.",
     },
     KeyKind {
         pattern: "stats/CLUSTER/ID",

@@ -129,7 +129,8 @@ async fn run(options: Options) -> Result<(), String> {
     let tenth = size.nodes.div_ceil(10);
     // At most two servers are connected with at a time, or one with a replica that is next to lead.
     let room = limits::make_room(size.nodes.saturating_mul(2)) / 2;
-    if room < size.nodes {
+    // The datanodes of the part `fleet` share their connections.
+    if room < size.nodes && options.only != [Part::Fleet] {
         println!(
             "no more files may be open here than for {room} nodes: so many in the place of {}",
             size.nodes

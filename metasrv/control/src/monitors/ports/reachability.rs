@@ -26,6 +26,9 @@ use metasrv_leader::{Leader, Node, PortCheck};
 /// Interval between searches for due probes. With [`MAX_PROBES`], it limits the rate to 128 probes per second.
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The longest such interval that keeps up with [`PROBE_INTERVAL_PER_NODE`].
+const MAX_SCAN_INTERVAL: Duration = PROBE_INTERVAL_PER_NODE.saturating_mul(MAX_PROBES as u32);
+
 /// Interval between probes of a port that works. A dead port is then in the verdict within 15 s.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -73,7 +76,7 @@ impl ReachabilityProber {
         if now < self.next_scan || cx.leader.pacing().is_shedding() {
             return;
         }
-        self.next_scan = now + SCAN_INTERVAL;
+        self.next_scan = now + cx.leader.nodes().walk_interval(SCAN_INTERVAL).min(MAX_SCAN_INTERVAL);
         self.surveys.clear();
         let datanodes = cx.leader.nodes().datanodes();
         let due = datanodes.filter(|entry| {
@@ -90,7 +93,9 @@ impl ReachabilityProber {
         // Ports that have begun to fail go first, and then those that have waited longest.
         let priority = |node: &Node| (!is_retried(node), node.health.next_probe_at());
         let mut due: Vec<_> = due.map(|entry| (priority(&entry), *entry.key())).collect();
-        due.sort_unstable();
+        if due.len() > MAX_PROBES {
+            due.select_nth_unstable(MAX_PROBES);
+        }
         let nodes = u32::try_from(cx.leader.nodes().len()).unwrap_or(u32::MAX);
         let interval = PROBE_INTERVAL_PER_NODE.saturating_mul(nodes).max(PROBE_INTERVAL);
         for (_, node) in due.into_iter().take(MAX_PROBES) {
