@@ -10,6 +10,8 @@ The figures go to TARGET/figures/kubernetes.json, and the logs to TARGET/kuberne
     uncached    restarts without a DNS cache
     tls         restarts with TLS on IPv6
     production  three machines, a power failure, and a replaced etcd member
+    one-node    separate machines on one node, with the overlay and with the chart
+    two-nodes   the same on two nodes
     embed       the Helm chart with examples/embed
     sidecar     the Helm chart with examples/sidecar
     bucket      the Helm chart with MinIO
@@ -173,11 +175,31 @@ def production() -> dict:
     lost = members.pop(machine)
     sh(f"machine={machine} lost={lost} living={min(members.values())}" + manual("member remove"))
     eventually("all pods are replaced", lambda: machine not in field("", ".items[*].spec.nodeName"))
-    # The lost replica waits for a machine with room.
     settle("etcd")
+    assert field(replicas[machine], ".spec.nodeName") == "", "the lost replica must wait for a machine of its own"
     assert sh(f"{ETCDCTL} member list").count(" started") == 3
     writer.after("member replaced")
     return {"machine_gap_max_ms": max(writer.gaps.values()), "lost_puts": writer.lost}
+
+
+def surplus_pods() -> dict:
+    """With too few machines, each gets one replica and one etcd member. The scheduler leaves the others Pending."""
+    nodes = int(os.environ["NODES"])
+
+    def is_separate(namespace: str, name: str, count: int) -> bool:
+        pods = json.loads(sh(f"kubectl -n {namespace} get pods -l app.kubernetes.io/name={name} -o json"))["items"]
+        machines = [it["spec"]["nodeName"] for it in pods if "nodeName" in it["spec"]]
+        pending = [it for it in pods if "nodeName" not in it["spec"] and "anti-affinity" in json.dumps(it["status"])]
+        assert len(machines) == len(set(machines)) == nodes and len(pending) == count - nodes, (name, machines, len(pending))
+        return True
+
+    # With smaller requests, a lack of CPUs cannot be what keeps the replicas apart.
+    edits = "s|registry.example/metasrv:.*|metasrv:dev|; s|cpu: .*|cpu: 10m|; s|etcd-..example|127.0.0.1|g"
+    sh(f"kubectl kustomize deploy/kubernetes/overlays/production | sed '{edits}' | kubectl apply -f -")
+    eventually("the overlay's replicas are separate", lambda: is_separate("metasrv", "metasrv", 3))
+    sh("helm install metasrv deploy/helm/metasrv -n chart --create-namespace --set separateMachines=true,replicas=5,datanodes.enabled=false")
+    eventually("the chart's pods are separate", lambda: is_separate("chart", "metasrv", 5) and is_separate("chart", "etcd", 3))
+    return {}
 
 
 def embed() -> dict:
@@ -200,6 +222,8 @@ CASES = {
     "uncached": (uncached, {"DNS_CACHE": "0"}),
     "tls": (tls, {"FAMILIES": "6"}),
     "production": (production, {"NODES": "3", "FAMILIES": "4 6"}),
+    "one-node": (surplus_pods, {"NODES": "1"}),
+    "two-nodes": (surplus_pods, {"NODES": "2"}),
     "embed": (embed, {}),
     "sidecar": (feeds, {}),
     "bucket": (lambda: bucket(RUN), {"NODES": "3"}),

@@ -101,6 +101,7 @@ fn values_arrive_and_mistakes_are_refused() {
             "StatefulSet datanode",
             r#""secretRef":{"name":"keys"}"#,
         ),
+        ("replicas=3", "PersistentVolumeClaim regions", "Prune=false"),
         ("datanodes.replicas=4", "StatefulSet datanode", r#""replicas":4"#),
         ("storageClass=fast", "StatefulSet etcd", r#""storageClassName":"fast""#),
     ] {
@@ -119,6 +120,85 @@ fn values_arrive_and_mistakes_are_refused() {
         ("datanodes.bucket.url=abc", "url"),
     ] {
         assert!(chart(set).unwrap_err().contains(said), "{set}");
+    }
+}
+
+/// Returns the pod of each workload by name, with all patches that the chart can apply.
+fn pods(set: &str) -> BTreeMap<String, Value> {
+    let objects = chart(&format!("datanodes.bucket.url=s3://abc,tls.enabled=true,{set}")).unwrap();
+    validate(&objects, "1.31").unwrap();
+    let pod = |object: &Value| {
+        let pod = object.pointer("/spec/template/spec");
+        let pod = pod.or_else(|| object.pointer("/spec/jobTemplate/spec/template/spec"))?;
+        Some((name(object).to_owned(), pod.clone()))
+    };
+    let pods = BTreeMap::from_iter(objects.iter().filter_map(pod));
+    assert_eq!(Vec::from_iter(pods.keys()), ["datanode", "datanode-sweep", "etcd", "metasrv"]);
+    pods
+}
+
+#[test]
+fn each_value_for_pods_reaches_all_of_them_unless_their_own_overrides_it() {
+    if helm_is_missing() {
+        return;
+    }
+    let term = "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms[0].matchExpressions[0]";
+    let fields = [
+        ("nodeSelector.pool=NAME", "/nodeSelector/pool"),
+        ("tolerations[0].key=NAME", "/tolerations/0/key"),
+        ("priorityClassName=NAME", "/priorityClassName"),
+        (&format!("{term}.operator=Exists {term}.key=NAME"), "/affinity/nodeAffinity"),
+        (
+            "topologySpreadConstraints[0].maxSkew=1 topologySpreadConstraints[0].whenUnsatisfiable=ScheduleAnyway \
+             topologySpreadConstraints[0].topologyKey=NAME",
+            "/topologySpreadConstraints/0/topologyKey",
+        ),
+        ("podSecurityContext.seLinuxOptions.type=NAME", "/securityContext/seLinuxOptions/type"),
+        ("securityContext.seLinuxOptions.type=NAME", "/containers/0/securityContext/seLinuxOptions/type"),
+    ];
+    let set = |prefix: &str, value| {
+        let all = fields.iter().flat_map(|(set, _)| set.split(' '));
+        Vec::from_iter(all.map(|set| format!("{prefix}{}", set.replace("NAME", value)))).join(",")
+    };
+    for own in ["etcd", "datanodes"] {
+        for (name, pod) in pods(&format!("{},{}", set("", "common"), set(&format!("{own}."), "own"))) {
+            let wanted = if name.starts_with(own.trim_end_matches('s')) { "\"own\"" } else { "\"common\"" };
+            for (_, pointer) in fields {
+                assert!(json!(pod.pointer(pointer)).to_string().contains(wanted), "{name}: {pointer}: {pod}");
+            }
+            assert_eq!(pod["securityContext"]["runAsNonRoot"], true, "{name} keeps its other fields");
+        }
+    }
+}
+
+#[test]
+fn an_added_affinity_keeps_machines_separate() {
+    if helm_is_missing() {
+        return;
+    }
+    let required = "requiredDuringSchedulingIgnoredDuringExecution";
+    let pods =
+        pods(&format!("separateMachines=true,affinity.podAntiAffinity.{required}[0].topologyKey=rack"));
+    for name in ["metasrv", "etcd"] {
+        let selector = json!({"matchLabels": {"app.kubernetes.io/name": name}});
+        assert_eq!(
+            pods[name]["affinity"]["podAntiAffinity"][required],
+            json!([{"topologyKey": "kubernetes.io/hostname", "labelSelector": selector}, {"topologyKey": "rack"}])
+        );
+    }
+}
+
+#[test]
+fn user_ids_can_be_changed_or_left_to_the_platform() {
+    if helm_is_missing() {
+        return;
+    }
+    for (name, pod) in pods("fixedUserIds=false") {
+        assert!(!pod.to_string().contains("65532"), "{name}: {pod}");
+    }
+    for (name, pod) in pods("podSecurityContext.fsGroup=7,securityContext.readOnlyRootFilesystem=false") {
+        assert_eq!(pod["securityContext"]["fsGroup"], 7, "{name}");
+        assert_eq!(pod["containers"][0]["securityContext"]["readOnlyRootFilesystem"], false, "{name}");
     }
 }
 

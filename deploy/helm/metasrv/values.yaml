@@ -7,7 +7,7 @@ image:
 imagePullSecrets: []
 
 replicas: 3
-# If true, each replica must run on a different machine, and stays Pending until one is available.
+# If true, no machine gets two replicas, or two members of the chart's etcd. A pod stays Pending until a machine is available.
 separateMachines: false
 # Do not set a CPU limit: a throttled leader cannot renew leases.
 resources:
@@ -17,6 +17,20 @@ resources:
 # With the reference datanodes, initial-fencing defaults to on. With your own, set {initial-fencing: on} if their storage rejects stale
 # writers. See docs/design/failover.md.
 settings: {}
+
+# These seven values apply to all pods. A value of the same name below `etcd` or `datanodes` replaces one for those pods.
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+# Added to the chart's own terms.
+affinity: {}
+# Replaces the chart's preference for separate machines and zones.
+topologySpreadConstraints: []
+# Each field replaces that of the chart's context for pods or containers, which meets the `restricted` Pod Security Standard.
+podSecurityContext: {}
+securityContext: {}
+# If false, the pods have no runAsUser, runAsGroup or fsGroup. Use this where the platform assigns them, as OpenShift does.
+fixedUserIds: true
 
 # The storage class of all volumes. If empty, the cluster's default is used.
 storageClass: ""

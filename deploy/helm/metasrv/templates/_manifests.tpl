@@ -52,6 +52,34 @@
   {{- end }}
 {{- end }}
 
+{{/* (list $ POD OWN): applies the values for scheduling and security contexts, after all patches. OWN overrides the top level. */}}
+{{- define "metasrv.pod" }}
+  {{- $values := (first .).Values }}
+  {{- $pod := index . 1 }}
+  {{- $value := dict }}
+  {{- range list "nodeSelector" "tolerations" "topologySpreadConstraints" "priorityClassName" "affinity" "podSecurityContext" "securityContext" }}
+    {{- $_ := get (last $) . | default (get $values .) | default dict | deepCopy | set $value . }}
+  {{- end }}
+  {{- range $name, $it := omit $value "affinity" "podSecurityContext" "securityContext" }}
+    {{- if $it }}{{ $_ := set $pod $name $it }}{{ end }}
+  {{- end }}
+  {{- /* The pod's own terms stay. They keep replicas apart, and the datanodes of a shared volume together. */}}
+  {{- range $kind, $terms := $value.affinity }}
+    {{- range $name, $own := dig "affinity" $kind dict $pod }}
+      {{- $_ := get $terms $name | default list | concat $own | set $terms $name }}
+    {{- end }}
+    {{- $_ := set ($pod.affinity | default dict) $kind $terms | set $pod "affinity" }}
+  {{- end }}
+  {{- if eq (toString $values.fixedUserIds) "false" }}
+    {{- range list "runAsUser" "runAsGroup" "fsGroup" }}{{ $_ := unset $pod.securityContext . }}{{ end }}
+  {{- end }}
+  {{- range $name, $context := dict "podSecurityContext" $pod.securityContext "securityContext" (first $pod.containers).securityContext }}
+    {{- range $field, $it := get $value $name }}
+      {{- if kindIs "invalid" $it }}{{ $_ := unset $context $field }}{{ else }}{{ $_ := set $context $field $it }}{{ end }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
 {{/* (list OBJECTS NAME DATA): adds a ConfigMap and returns its name, which ends with a hash so that a change restarts the pods. */}}
 {{- define "metasrv.configMap" }}
   {{- $name := print (index . 1) "-" (last . | toJson | sha256sum | trunc 10) }}

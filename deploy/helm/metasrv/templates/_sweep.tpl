@@ -21,6 +21,7 @@
   {{- end }}
   {{- $_ := merge $container (dict "name" "sweep" "env" $env "args" (list "storage" "sweep" "--yes" "--keep" $sweep.keep)) }}
   {{- $_ := merge $pod (dict "restartPolicy" "Never" "containers" (list $container)) }}
+  {{- include "metasrv.pod" (list (first .) $pod $values.datanodes) }}
   {{- $labels := dict "app.kubernetes.io/name" "datanode-sweep" }}
   {{- $template := dict "metadata" (dict "labels" (merge (dict "metasrv/client" "true") $labels)) "spec" $pod }}
   {{- $job := dict "spec" (dict "backoffLimit" 2 "activeDeadlineSeconds" 43200 "template" $template) }}

@@ -5,10 +5,7 @@
 {{- $container := first $pod.containers }}
 {{- include "metasrv.workload" (list $ $set .Values.image .Values.resources) }}
 {{- $_ := set $set.spec "replicas" .Values.replicas }}
-{{- if .Values.separateMachines }}
-  {{- $demand := set (first $pod.topologySpreadConstraints | deepCopy) "whenUnsatisfiable" "DoNotSchedule" }}
-  {{- $_ := prepend $pod.topologySpreadConstraints $demand | set $pod "topologySpreadConstraints" }}
-{{- end }}
+{{- if .Values.separateMachines }}{{ include "metasrv.patch" (list $ $set "separate-machines/metasrv.yaml") }}{{ end }}
 
 {{- $file := dict "metasrv.toml" (.Files.Get "kubernetes/base/metasrv/metasrv.toml") }}
 {{- $_ := include "metasrv.configMap" (list $objects "metasrv-config" $file) | set (first $pod.volumes).configMap "name" }}
@@ -42,4 +39,5 @@
 {{- else if or .Values.tls.issuer (contains "https://" $endpoints) }}
   {{- fail "tls.issuer and an etcd with https:// need certificates: add --set tls.enabled=true" }}
 {{- end }}
+{{- include "metasrv.pod" (list $ $pod dict) }}
 {{- include "metasrv.print" (list $ $objects) }}

@@ -4,8 +4,10 @@ kind: PersistentVolumeClaim
 metadata:
   name: regions
   annotations:
-    # Keep the volume on uninstall. etcd's volumes are kept too, and their routes refer to these regions.
+    # Helm, Argo CD and Flux must never delete the volume. etcd's volumes are kept too, and their routes refer to these regions.
     helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    kustomize.toolkit.fluxcd.io/prune: disabled
   labels:
     app.kubernetes.io/name: datanode
 spec:

@@ -26,6 +26,9 @@ spec:
     - to: *members
       ports:
         - {protocol: TCP, port: 2380}
+    # DNS. OpenShift's servers listen on 5353.
     - ports:
         - {protocol: UDP, port: 53}
         - {protocol: TCP, port: 53}
+        - {protocol: UDP, port: 5353}
+        - {protocol: TCP, port: 5353}

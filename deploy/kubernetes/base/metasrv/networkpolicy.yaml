@@ -49,7 +49,9 @@ spec:
     # The collector of otlp-endpoint, on its default port.
     - ports:
         - {protocol: TCP, port: 4317}
-    # DNS.
+    # DNS. OpenShift's servers listen on 5353.
     - ports:
         - {protocol: UDP, port: 53}
         - {protocol: TCP, port: 53}
+        - {protocol: UDP, port: 5353}
+        - {protocol: TCP, port: 5353}

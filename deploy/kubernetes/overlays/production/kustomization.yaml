@@ -12,8 +12,9 @@ configMapGenerator:
       - endpoints=http://etcd-0.example:2379,http://etcd-1.example:2379,http://etcd-2.example:2379
 images:
   - {name: metasrv, newName: registry.example/metasrv, newTag: 0.1.4}
+components:
+  - ../../components/separate-machines
 patches:
-  - path: spread.yaml
   - path: resources.yaml
 labels:
   - pairs:
