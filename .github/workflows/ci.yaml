@@ -19,7 +19,7 @@ jobs:
       options: --privileged --init --shm-size 8g --volume /var/lib/docker
     steps:
       - uses: actions/checkout@v5
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - &nextest
         uses: taiki-e/install-action@v2
         with:
@@ -43,7 +43,7 @@ jobs:
       GIT_COMMIT: ${{ github.sha }}
     steps:
       - uses: actions/checkout@v5
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - *nextest
       - *prepare
       # The Docker engine must share the files and the loopback of the tests.

@@ -33,7 +33,7 @@ jobs:
       - run: cargo install --locked mdbook@0.5.2 mdbook-mermaid@0.17.0
       - run: GIT_COMMIT=$GITHUB_SHA make package
       - run: tar -C target/dist/static -czf "target/dist/metasrv-static-${GITHUB_REF_NAME#v}-linux-$(uname -m).tar.gz" metasrv metactl datanode
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: packages-${{ runner.arch }}
           path: target/dist/metasrv*
@@ -51,7 +51,7 @@ jobs:
       - run: docker build -f deploy/docker/Dockerfile --build-arg GIT_COMMIT="$GITHUB_SHA" -t "metasrv:${GITHUB_REF_NAME#v}" .
       - run: docker save "metasrv:${GITHUB_REF_NAME#v}" | gzip >"metasrv-image-${GITHUB_REF_NAME#v}-linux-$(uname -m).tar.gz"
         shell: bash
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: image-${{ runner.arch }}
           path: metasrv-image-*
@@ -63,7 +63,7 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v8
         with:
           merge-multiple: true
       - run: sha256sum metasrv* >SHA256SUMS

@@ -6,7 +6,7 @@
 # newer and libgcc, and CA certificates if the bucket uses HTTPS. For a shell, pass --build-arg BASE=debian:bookworm-slim.
 # Without access to a registry, use deploy/docker/offline.sh. It builds the last stage of this file on a base made from Debian packages.
 ARG BUILDER=rust:1.91-bookworm
-ARG BASE=gcr.io/distroless/cc-debian12:nonroot
+ARG BASE=gcr.io/distroless/cc-debian13:nonroot
 
 FROM ${BUILDER} AS build
 # Cargo features, such as metasrv/otlp,datanode-reference/otlp. See docs/operate/monitoring.md.

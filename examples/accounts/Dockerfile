@@ -4,6 +4,6 @@ WORKDIR /src
 COPY . .
 RUN cargo build --locked --release -p accounts && strip -o /accounts target/release/accounts
 
-FROM gcr.io/distroless/cc-debian12:nonroot
+FROM gcr.io/distroless/cc-debian13:nonroot
 COPY --from=build /accounts /usr/local/bin/
 ENTRYPOINT ["/usr/local/bin/accounts"]
