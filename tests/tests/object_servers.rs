@@ -197,6 +197,14 @@ async fn mocks_of_irsa_and_pod_identity_supply_the_keys() {
                 r#"{{"AccessKeyId":"{id}","SecretAccessKey":"{secret}","Token":"","Expiration":"{expiry}"}}"#
             ),
         ),
+        _ if head.target().contains("WebIdentityToken=")
+            || head.header("authorization") == Some("revoked") =>
+        {
+            Answer::Respond(
+                403,
+                "<ErrorResponse><Error><Code>AccessDenied</Code></Error></ErrorResponse>".to_owned(),
+            )
+        }
         _ => Answer::Forward,
     };
     let tls = ServerTls::new(files, Clients::None, b"http/1.1").unwrap();
@@ -231,4 +239,14 @@ async fn mocks_of_irsa_and_pod_identity_supply_the_keys() {
     }
     check(&secure.endpoint, &pod).await.fails(1, &["Set AWS_CA_BUNDLE"]);
     check(&plain.endpoint, &[("AWS_PROFILE", "production")]).await.fails(1, &["profiles are not read"]);
+
+    std::fs::write(&token, "revoked").unwrap();
+    let refused = "cannot get credentials from a web identity token (IRSA): error AccessDenied";
+    check(&plain.endpoint, &irsa).await.fails(1, &[refused, "trust policy"]);
+    check(&plain.endpoint, &pod)
+        .await
+        .fails(1, &["cannot get credentials from EKS Pod Identity", "its agent"]);
+    let closed = format!("https://127.0.0.1:{}", metasrv_tests::ports::free_port());
+    let run = check(&plain.endpoint, &[irsa[0], irsa[1], ("AWS_ENDPOINT_URL_STS", &closed), irsa[3]]).await;
+    run.fails(1, &["cannot get credentials from a web identity token", "STS can be reached"]);
 }

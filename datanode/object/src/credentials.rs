@@ -1,14 +1,76 @@
 //! Determines which credentials the S3 client will use, and refuses variables that it would silently ignore.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use async_trait::async_trait;
+use object_store::CredentialProvider;
+use object_store::aws::{AwsCredential, AwsCredentialProvider};
+
+use crate::diagnosis;
 use crate::error::Error;
+
+/// A source of credentials.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Source {
+    Keys,
+    WebIdentity,
+    Task,
+    PodIdentity,
+    Instance,
+}
+
+impl Source {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Source::Keys => "AWS_ACCESS_KEY_ID",
+            Source::WebIdentity => "a web identity token (IRSA)",
+            Source::Task => "the ECS task's role",
+            Source::PodIdentity => "EKS Pod Identity",
+            Source::Instance => "the instance's role",
+        }
+    }
+
+    /// Says what to check if the source supplies no credentials.
+    fn advice(self) -> &'static str {
+        match self {
+            Source::WebIdentity => {
+                "Check that the trust policy of AWS_ROLE_ARN admits this service account, that AWS_WEB_IDENTITY_TOKEN_FILE \
+                 is readable, and that STS can be reached"
+            }
+            Source::Task => "Check that the task has a role",
+            Source::PodIdentity => {
+                "Check that its agent runs, and that the service account is associated with a role"
+            }
+            Source::Keys | Source::Instance => {
+                "Attach a role to the instance, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+            }
+        }
+    }
+}
+
+/// A provider whose errors name its source. They would otherwise look like errors of the S3 server.
+#[derive(Debug)]
+pub(crate) struct NamedProvider(pub Source, pub AwsCredentialProvider);
+
+#[async_trait]
+impl CredentialProvider for NamedProvider {
+    type Credential = AwsCredential;
+
+    async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
+        let NamedProvider(source, provider) = self;
+        provider.get_credential().await.map_err(|error| {
+            let (name, cause, advice) = (source.name(), diagnosis::cause(&error), source.advice());
+            diagnosis::transient(format!("cannot get credentials from {name}: {cause}. {advice}"))
+        })
+    }
+}
 
 /// The `AWS_` variables by name.
 pub(crate) type Variables = BTreeMap<String, String>;
 
-/// Names the source of the credentials. The sources are in the order of the S3 client.
-pub(crate) fn source(variables: &Variables, has_endpoint: bool) -> Result<&'static str, Error> {
+/// Returns the source of the credentials. The sources are in the order of the S3 client.
+pub(crate) fn source(variables: &Variables, has_endpoint: bool) -> Result<Source, Error> {
     let has = |name: &str| variables.contains_key(name);
     let invalid = |why: &str| Err(Error::Invalid(why.to_owned()));
     // These go into HTTP headers, and the S3 client panics on characters that a header cannot have.
@@ -20,13 +82,13 @@ pub(crate) fn source(variables: &Variables, has_endpoint: bool) -> Result<&'stat
     let is_disabled =
         variables.get("AWS_EC2_METADATA_DISABLED").is_some_and(|it| it.eq_ignore_ascii_case("true"));
     match (has("AWS_ACCESS_KEY_ID"), has("AWS_SECRET_ACCESS_KEY")) {
-        (true, true) => Ok("AWS_ACCESS_KEY_ID"),
+        (true, true) => Ok(Source::Keys),
         (true, false) => invalid("AWS_ACCESS_KEY_ID is set, but AWS_SECRET_ACCESS_KEY is not"),
         (false, true) => invalid("AWS_SECRET_ACCESS_KEY is set, but AWS_ACCESS_KEY_ID is not"),
-        _ if has("AWS_WEB_IDENTITY_TOKEN_FILE") && has("AWS_ROLE_ARN") => Ok("a web identity token (IRSA)"),
-        _ if has("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI") => Ok("the ECS task's role"),
+        _ if has("AWS_WEB_IDENTITY_TOKEN_FILE") && has("AWS_ROLE_ARN") => Ok(Source::WebIdentity),
+        _ if has("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI") => Ok(Source::Task),
         _ if has("AWS_CONTAINER_CREDENTIALS_FULL_URI") && has("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE") => {
-            Ok("EKS Pod Identity")
+            Ok(Source::PodIdentity)
         }
         _ if has("AWS_PROFILE") => invalid(
             "AWS_PROFILE is set, but profiles are not read. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or unset \
@@ -39,7 +101,7 @@ pub(crate) fn source(variables: &Variables, has_endpoint: bool) -> Result<&'stat
         _ if is_disabled => invalid(
             "AWS_EC2_METADATA_DISABLED is set, but no other credentials are. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
         ),
-        _ => Ok("the instance's role"),
+        _ => Ok(Source::Instance),
     }
 }
 
@@ -49,7 +111,7 @@ mod tests {
 
     fn of(names: &[&str], has_endpoint: bool) -> Result<&'static str, String> {
         let variables = names.iter().map(|name| ((*name).to_owned(), "true".to_owned())).collect();
-        source(&variables, has_endpoint).map_err(|error| error.to_string())
+        source(&variables, has_endpoint).map(Source::name).map_err(|error| error.to_string())
     }
 
     #[test]

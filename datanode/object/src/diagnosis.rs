@@ -51,12 +51,12 @@ pub(crate) fn is_missing_bucket(message: &str) -> bool {
     message.contains(explain("NoSuchBucket"))
 }
 
-/// Returns whether a message has an S3 error code with which the server blames itself. A bare HTTP status does not count, because a
+/// Returns whether a message has an error code with which the server blames itself. A bare HTTP status does not count, because a
 /// proxy at a mistyped endpoint returns one too.
 pub(crate) fn is_server_fault(message: &str) -> bool {
     ["InternalError", "ServiceUnavailable", "SlowDown"]
         .iter()
-        .any(|code| message.contains(&format!("(S3 error {code})")))
+        .any(|code| message.contains(&format!("error {code}")))
 }
 
 /// Returns whether the server has refused the request because of its rate.
@@ -93,23 +93,20 @@ pub(crate) fn message(error: &Error) -> String {
         return message.clone();
     }
     let text = error.to_string();
-    let status =
-        text.split_once("status code: ").map(|(_, rest)| rest.chars().take_while(char::is_ascii_digit));
-    let status: Option<String> = status.map(Iterator::collect);
+    let status = status(&text);
     let is_disk_full =
         |error: &std::io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
-    if status.as_deref() == Some("507") || chain().filter_map(|error| error.downcast_ref()).any(is_disk_full)
-    {
+    if status == Some("507") || chain().filter_map(|error| error.downcast_ref()).any(is_disk_full) {
         return FULL.to_owned();
     }
-    if status.as_deref() == Some("429") {
+    if status == Some("429") {
         return format!("{THROTTLED} (HTTP status 429)");
     }
     if let Some(code) = code(&text) {
         return format!("{} (S3 error {code})", explain(code));
     }
     if let Some(status) = status {
-        return match status.as_str() {
+        return match status {
             "401" | "403" => format!("{} (HTTP status {status})", explain("AccessDenied")),
             "500" | "502" | "503" | "504" => {
                 format!("the S3 server is failing or overloaded (HTTP status {status})")
@@ -120,8 +117,7 @@ pub(crate) fn message(error: &Error) -> String {
             ),
         };
     }
-    let cause: String =
-        chain().last().map(ToString::to_string).unwrap_or_default().chars().take(200).collect();
+    let cause = cause(error);
     if text.contains("redirect") {
         explain("PermanentRedirect").to_owned()
     } else if text.contains("ETag") && text.contains("missing") {
@@ -137,6 +133,23 @@ pub(crate) fn message(error: &Error) -> String {
     } else {
         format!("a request to the storage failed: {cause}")
     }
+}
+
+/// Returns the code or status of a response, or else the innermost error.
+pub(crate) fn cause(error: &Error) -> String {
+    let text = error.to_string();
+    match (code(&text), status(&text)) {
+        (Some(code), _) => format!("error {code}"),
+        (None, Some(status)) => format!("HTTP status {status}"),
+        (None, None) => {
+            let chain = std::iter::successors(Some(error as &dyn StdError), |error| (*error).source());
+            chain.last().map(ToString::to_string).unwrap_or_default().chars().take(200).collect()
+        }
+    }
+}
+
+fn status(text: &str) -> Option<&str> {
+    text.split_once("status code: ")?.1.split(|c: char| !c.is_ascii_digit()).next()
 }
 
 fn code(text: &str) -> Option<&str> {

@@ -13,7 +13,7 @@ use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{Certificate, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig};
 
-use crate::credentials::{self, Variables};
+use crate::credentials::{self, NamedProvider, Source, Variables};
 use crate::error::Error;
 use crate::file_store::FileStore;
 
@@ -170,7 +170,7 @@ impl Location {
 
     /// Names the source of the S3 client's credentials.
     pub(crate) fn credential_source(&self) -> Option<&'static str> {
-        credentials::source(&self.aws_variables(), false).ok().filter(|_| self.is_s3())
+        credentials::source(&self.aws_variables(), false).ok().filter(|_| self.is_s3()).map(Source::name)
     }
 
     /// Returns a warning if requests leave this machine unencrypted.
@@ -202,7 +202,16 @@ impl Location {
             Kind::S3 { bucket, prefix } => {
                 // Fails only if the program has already chosen a provider, which is then used.
                 let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
-                match self.s3_builder()?.with_bucket_name(bucket).build() {
+                let builder = self.s3_builder()?.with_bucket_name(bucket);
+                let source = credentials::source(&self.aws_variables(), false)?;
+                let store = builder.clone().build().and_then(|store| {
+                    if source == Source::Keys {
+                        return Ok(store);
+                    }
+                    let provider = NamedProvider(source, Arc::clone(store.credentials()));
+                    builder.with_credentials(Arc::new(provider)).build()
+                });
+                match store {
                     Ok(store) => Ok(Arc::new(PrefixStore::new(store, prefix.clone()))),
                     Err(error) => invalid(format!(
                         "the S3 client cannot be set up: {}. Check the AWS_ variables. HTTPS also needs CA certificates, or SSL_CERT_FILE",
