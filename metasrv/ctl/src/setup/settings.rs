@@ -17,6 +17,10 @@ const DATANODE_PORT: u16 = 4001;
 /// The directory of an etcd member's data, as in its systemd unit.
 pub const ETCD_DATA: &str = "/var/lib/metasrv-etcd";
 
+/// The two names of one setting of etcd. Bundles have the first. etcd 3.6 does not start with both, and 3.7 lacks the first.
+const SKIP_SAN_BEFORE_3_6: &str = "ETCD_EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION";
+const SKIP_SAN: &str = "ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION";
+
 /// Name of the file with the variables that only the sweep has.
 pub const SWEEP_FILE: &str = "sweep.env";
 
@@ -106,7 +110,7 @@ fn etcd(plan: &Plan, host: &HostName) -> Vec<(&'static str, String)> {
         ("ETCD_PEER_KEY_FILE", installed_path("etcd.key")),
         // A member's source address may not be the one in its certificate: behind NAT, or between IPv4 and IPv6.
         // Only the hosts have certificates from etcd's CA, and each of those already gives full access.
-        ("ETCD_EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION", "true".to_owned()),
+        (SKIP_SAN_BEFORE_3_6, "true".to_owned()),
         ("ETCD_PRE_VOTE", "true".to_owned()),
         ("ETCD_AUTO_COMPACTION_MODE", "periodic".to_owned()),
         ("ETCD_AUTO_COMPACTION_RETENTION", "5m".to_owned()),
@@ -178,9 +182,43 @@ pub fn merge(present: &str, changes: &BTreeMap<&str, Option<&str>>) -> String {
     kept.chain(changes.values().flatten().copied()).flat_map(|line| [line, "\n"]).collect()
 }
 
+/// Rewrites etcd's variables with the names that its `release` (major, minor) knows. Of two lines for one setting, the last stays.
+pub fn fit_to_etcd(variables: &str, release: (u64, u64)) -> String {
+    let wanted = if release < (3, 6) { SKIP_SAN_BEFORE_3_6 } else { SKIP_SAN };
+    let is_renamed =
+        |line: &&str| name_in(line).is_some_and(|name| [SKIP_SAN_BEFORE_3_6, SKIP_SAN].contains(&name));
+    match Vec::from_iter(variables.lines().filter(is_renamed)).as_slice() {
+        [] => variables.to_owned(),
+        [line] if name_in(line) == Some(wanted) => variables.to_owned(),
+        [.., line] => {
+            let line = line.replace(SKIP_SAN_BEFORE_3_6, wanted).replace(SKIP_SAN, wanted);
+            merge(
+                variables,
+                &[(SKIP_SAN_BEFORE_3_6, None), (SKIP_SAN, None), (wanted, Some(line.as_str()))].into(),
+            )
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_release_of_etcd_gets_the_one_name_that_it_knows() {
+        let (old, new) = (SKIP_SAN_BEFORE_3_6, SKIP_SAN);
+        for (release, name) in [((3, 4), old), ((3, 5), old), ((3, 6), new), ((3, 7), new), ((4, 0), new)] {
+            for lines in [
+                format!("{old}=0"),
+                format!("{new}=0"),
+                format!("{old}=1\n{new}=0"),
+                format!("{new}=1\n{old}=0"),
+            ] {
+                assert_eq!(fit_to_etcd(&format!("A=1\n{lines}\n"), release), format!("A=1\n{name}=0\n"));
+            }
+            assert_eq!(fit_to_etcd("A=1\n", release), "A=1\n");
+        }
+    }
 
     #[test]
     fn edits_stay_unless_the_bundle_changes_the_same_setting() {

@@ -61,20 +61,58 @@ pub async fn find_program(args: &InstallArgs) -> Result<Option<PathBuf>, Failure
             })?
         }
     };
-    let unusable = |why: &str| refusal(format!("{} is no etcd server: {why}", path.display()), GET_ETCD);
-    let output = run(Command::new(&path).arg("--version")).await.map_err(|why| unusable(&why))?;
-    let found = output.lines().find_map(|line| line.strip_prefix("etcd Version:")).map(str::trim);
-    let found = found.ok_or_else(|| unusable("--version prints no `etcd Version`"))?;
+    let unusable = |why| refusal(format!("{} is no etcd server: {why}", path.display()), GET_ETCD);
+    let found = version_of(&path).await.map_err(unusable)?;
     if installed == Some(files::read(&path)?) {
         return Ok(None);
     }
-    match version::known_bugs(found) {
+    if has_data()
+        && let Some(present) = release(None).await
+    {
+        require_adjacent(present, &found)?;
+    }
+    match version::known_bugs(&found) {
         Some(bugs) if !args.allow_old_etcd => Err(refusal(
             format!("etcd {found} has known bugs: {bugs}"),
             format!("{GET_ETCD} For a trial, add --allow-old-etcd."),
         )),
         _ => Ok(Some(path)),
     }
+}
+
+/// Returns the major and minor version of `program`, or else of the installed program.
+pub async fn release(program: Option<&Path>) -> Option<(u64, u64)> {
+    let installed = Path::new(PROGRAM_DIRECTORY).join("etcd");
+    parse_release(&version_of(program.unwrap_or(&installed)).await.ok()?)
+}
+
+async fn version_of(program: &Path) -> Result<String, String> {
+    let output = run(Command::new(program).arg("--version")).await?;
+    let found = output.lines().find_map(|line| line.strip_prefix("etcd Version:"));
+    Ok(found.ok_or("--version prints no `etcd Version`")?.trim().to_owned())
+}
+
+fn parse_release(version: &str) -> Option<(u64, u64)> {
+    let mut numbers = version.split('.').map(str::parse);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+}
+
+/// Refuses a version that skips a minor release. A member could not open its data, or rejoin its cluster.
+fn require_adjacent((major, minor): (u64, u64), version: &str) -> Result<(), Failure> {
+    match parse_release(version) {
+        Some(new) if new.0 == major && new.1.abs_diff(minor) > 1 => {
+            let next = if new.1 > minor { minor + 1 } else { minor - 1 };
+            Err(refusal(
+                format!("this host runs etcd {major}.{minor}, and etcd {version} would skip a minor release"),
+                format!("First install etcd {major}.{next} on every host, with --etcd FILE."),
+            ))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn has_data() -> bool {
+    Path::new(ETCD_DATA).join("member/wal").exists()
 }
 
 /// Copies the program to where the systemd unit runs it.
@@ -152,7 +190,7 @@ impl<'a> Member<'a> {
     ) -> Result<Start, Failure> {
         let is_active = machine.is_active(Service::Etcd).await;
         // A failed first start leaves other directories behind, but no log.
-        if Path::new(ETCD_DATA).join("member/wal").exists() {
+        if has_data() {
             if restarts && is_active {
                 self.require_other_members().await?;
             }
@@ -325,6 +363,20 @@ mod tests {
             client_urls: Vec::from_iter(has_started.then(|| etcd_url(&name(host), ETCD_CLIENT_PORT))),
             problem: problem.to_owned(),
             ..EtcdMember::default()
+        }
+    }
+
+    #[test]
+    fn an_upgrade_skips_no_minor_release() {
+        for (version, is_accepted) in [
+            ("3.3.27", false),
+            ("3.4.42", true),
+            ("3.5.36", true),
+            ("3.6.9", true),
+            ("3.7.0-rc.0", false),
+            ("next", true),
+        ] {
+            assert_eq!(require_adjacent((3, 5), version).is_ok(), is_accepted, "{version}");
         }
     }
 

@@ -86,6 +86,9 @@ async fn install_host(
     for service in host.services.iter().copied() {
         let mut file = merge_settings(service, &args.source, &machine, is_update)?;
         if service == Service::Etcd {
+            if let Some(release) = etcd::release(program.as_deref()).await {
+                file.merged = settings::fit_to_etcd(&file.merged, release);
+            }
             let trusted = files::read_if_exists(&record.join(ETCD_TRUST))?;
             file.needs_restart |= program.is_some() || trusted != Some(files::read(&tls.join(ETCD_TRUST))?);
         }
