@@ -1,5 +1,5 @@
 # Three workers in a namespace of their own, as datanodes of the metasrv in the namespace `metasrv`.
-# See docs/build/sidecar.md.
+# See docs/deploy/containers.md#run-sidecars.
 apiVersion: v1
 kind: Namespace
 metadata:

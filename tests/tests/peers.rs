@@ -64,7 +64,7 @@ async fn silent_connections_end_and_probes_are_answered_meanwhile() {
     assert!(lines <= 20, "{lines} lines name the cause");
 }
 
-/// Goal: GreptimeDB's first node, which has the id 0, is a node as any other. Method: a public peer with that id is given a region; one
+/// Goal: a client of GreptimeDB's schema with the id 0 is a node as any other. Method: a public peer with that id is given a region; one
 /// of ours is told what to do.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_public_datanode_may_have_the_id_0() {

@@ -1,6 +1,6 @@
 //! `datanode sidecar` with real applications: its guarantees, its place in a cluster, and its treatment of mistakes.
 //!
-//! `guarantees` and `streams` test each guarantee of docs/build/sidecar.md. The deep suite `system` runs each again without its
+//! `guarantees` and `streams` test each guarantee of docs/reference/sidecar.md. The deep suite `system` runs each again without its
 //! rule. `applications` runs the servers in `tests/applications/`, whose dependencies `make applications` installs.
 //! `transparency` generates exchanges, and compares them with and without sidecars. `crowds` tries to exhaust them.
 //! `supervision` tests the sidecar as a parent process.

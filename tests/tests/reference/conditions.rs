@@ -65,9 +65,9 @@ fn background(kind: Kind) -> &'static str {
             "[Restore a backup](../operate/backup.md#restore-a-snapshot)"
         }
         Kind::KeyspaceMissing | Kind::KeyspaceMisplaced => {
-            "[The sidecar's keyspace](../build/sidecar.md#the-keyspace)"
+            "[The sidecar's keyspace](sidecar.md#the-keyspace)"
         }
-        Kind::CrashLoop => "[Health and rollouts](../build/sidecar.md#health-and-rollouts)",
+        Kind::CrashLoop => "[Health and rollouts](sidecar.md#health-and-rollouts)",
         Kind::DuplicateNodeId | Kind::StartFailed => "[Maintenance](../operate/maintenance.md)",
         Kind::DuplicateReplicaName | Kind::UnreachableAddress => "[Configuration](configuration.md)",
         Kind::ReplicaTooOld | Kind::LeaseBoundDatanodes => {

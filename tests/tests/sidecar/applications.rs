@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use futures_util::{StreamExt as _, stream};
 use metasrv_tests::binaries::target_directory;
-use metasrv_tests::http::get;
+use metasrv_tests::http::{Reply, get};
 use metasrv_tests::manifests::tools::top;
 use metasrv_tests::nginx::Nginx;
 use metasrv_tests::ports::free_port;
@@ -214,6 +214,38 @@ async fn behind_nginx_a_download_that_a_move_cuts_off_fails_in_curl() {
     .await;
     for (mut curl, _nginx) in downloads {
         assert_eq!(curl.ended(LONG).await.code(), Some(18), "the code of a partial file");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_manuals_nginx_passes_everything_and_keeps_a_session_on_one_process() {
+    let server = "-m uvicorn fastapi_app:app --port $PORT";
+    let Some(pair) = Pair::start("--no-hooks --regions 8 --key header:X-Route", server).await else {
+        return;
+    };
+    let page = std::fs::read_to_string(top().join("docs/build/sidecar.md")).unwrap();
+    let mut blocks = page.split("```nginx\n").skip(1).map(|rest| rest.split_once("```").unwrap().0);
+    let (http, location) = blocks.next().unwrap().split_once("server {\n    listen 80;").unwrap();
+    let http = http.replace("10.0.0.1:8080", &pair.addrs[0]).replace("10.0.0.2:8080", &pair.addrs[1]);
+    let location = location.trim_end().strip_suffix('}').unwrap();
+    let (map, cookie) = blocks.next().unwrap().split_once('\n').unwrap();
+
+    // With one key for all requests, the client's checks expect one process.
+    let with = |lines: &str| location.replacen('{', &format!("{{ {lines}"), 1);
+    let nginx = Nginx::start(&http, &with("proxy_set_header X-Route one;")).await;
+    pair.run(&format!("fastapi_app.py 127.0.0.1:{}", nginx.port)).await;
+
+    let nginx = Nginx::start(&format!("{http} {map}"), &with(cookie)).await;
+    for _ in 0..10 {
+        let first = nginx.client().send("GET", "/rooms/a", String::new()).await;
+        let issued = first.headers()["set-cookie"].to_str().unwrap().split(';').next().unwrap();
+        let visitor = nginx.client().with("cookie", issued);
+        let first = Reply::read(first).await.unwrap();
+        assert_eq!(first.status, 200, "{}", first.body);
+        for _ in 0..3 {
+            let next = Reply::read(visitor.send("GET", "/rooms/a", String::new()).await).await.unwrap();
+            assert_eq!(next.body, first.body);
+        }
     }
 }
 

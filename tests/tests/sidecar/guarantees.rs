@@ -1,4 +1,4 @@
-//! The first twelve guarantees of docs/build/sidecar.md. Each scenario returns an error if its guarantee is violated, and
+//! The first twelve guarantees of docs/reference/sidecar.md. Each scenario returns an error if its guarantee is violated, and
 //! panics for any other failure. The module `soak` runs each without its rule, and expects the error.
 
 use std::time::Duration;

@@ -1,9 +1,9 @@
-//! [`Manual`]: the closed list of differences in docs/build/sidecar.md, and the limits of a head.
+//! [`Manual`]: the closed list of differences in docs/reference/sidecar.md, and the limits of a head.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
-const PAGE: &str = include_str!("../../../../docs/build/sidecar.md");
+const PAGE: &str = include_str!("../../../../docs/reference/sidecar.md");
 const LIMITS: &str = include_str!("../../../../docs/reference/limits.md");
 
 pub struct Manual {
