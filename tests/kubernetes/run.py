@@ -53,6 +53,13 @@ def install(overlay: str) -> float:
     return seconds
 
 
+def delete_pods(names: set[str], flags: str = "") -> None:
+    """Deletes pods, and waits for their successors. kubectl's own wait can hang when a successor takes the same name."""
+    old = {name: field(name, ".metadata.uid") for name in names}
+    sh(f"kubectl -n metasrv delete pod {' '.join(names)} --wait=false{flags}")
+    eventually("the pods are replaced", lambda: all(field(name, ".metadata.uid") != uid for name, uid in old.items()))
+
+
 def replace_pods(writer: Writer) -> None:
     """New pods, whose names may lead to their predecessors."""
     for name in ("metasrv", "datanode", "etcd"):
@@ -60,10 +67,10 @@ def replace_pods(writer: Writer) -> None:
         settle(name)
         writer.after(f"rollout of {name}")
     leader = metactl("leader show")["name"]
-    sh("kubectl -n metasrv delete pod " + " ".join({"metasrv-0", "metasrv-1", "metasrv-2"} - {leader}))
+    delete_pods({"metasrv-0", "metasrv-1", "metasrv-2"} - {leader})
     settle("metasrv")
     for how in ("", " --force"):
-        sh(f"kubectl -n metasrv delete pod {metactl('leader show')['name']}{how}")
+        delete_pods({metactl("leader show")["name"]}, how)
         time.sleep(LEASE_SECONDS)
         settle("metasrv")
         writer.after(f"leader pod deleted{how}")
