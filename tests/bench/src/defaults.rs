@@ -72,5 +72,13 @@ async fn etcd_keepalive(size: Size) -> f64 {
     let addr = etcd.addr(0);
     let clients = Crowd::connect(size.nodes, |_| LeaseClient::connect(&addr)).await;
     let mut clients = clients.unwrap_or_else(|why| panic!("not all clients can be connected: {why}"));
-    measure_paced(etcd.process(0), &mut clients, Duration::from_secs(1), size).await.cpu_us
+    // The kernel reports CPU time in steps of 10 ms, so the few clients of a quick run can seem to cost nothing.
+    let mut cpu_us = 0.0;
+    for _ in 0..10 {
+        cpu_us = measure_paced(etcd.process(0), &mut clients, Duration::from_secs(1), size).await.cpu_us;
+        if cpu_us > 0.0 {
+            break;
+        }
+    }
+    cpu_us
 }
