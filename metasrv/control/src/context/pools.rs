@@ -11,11 +11,11 @@ use metasrv_core::time::BootTime;
 /// The way in which a datanode is gone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Loss {
-    /// It has regions and is lost, without a proven exit.
+    /// The datanode holds regions and is declared lost, but its process is not proven to have exited.
     Silent,
-    /// It has regions, and its recorded process has ended.
+    /// The datanode holds regions, and its recorded process has exited.
     Exited,
-    /// It has an automatic id and no regions, so it is gone for good.
+    /// The datanode is down and holds no regions. Its node id is automatic, so it never returns.
     Departed,
 }
 
@@ -23,9 +23,9 @@ pub enum Loss {
 #[derive(Clone, Copy)]
 struct Member {
     loss: Option<Loss>,
-    /// Whether it is not suspect yet, but its stream has ended or its heartbeat is overdue.
+    /// Whether the datanode is not suspect yet, but its stream has ended or its heartbeat is overdue.
     is_doubted: bool,
-    /// Whether no other datanode can take its regions.
+    /// Whether no other datanode can take this datanode's regions.
     is_stranded: bool,
 }
 
@@ -104,7 +104,7 @@ impl Pools {
         self.pools.get(pool).and_then(|pool| pool.members.get(&node)).is_some_and(Member::is_lost)
     }
 
-    /// Returns all such datanodes.
+    /// Returns the datanodes that have regions, and are silent or have exited.
     pub fn lost(&self) -> impl Iterator<Item = NodeKey> {
         self.select(Member::is_lost).map(|(_, node)| node)
     }

@@ -31,7 +31,7 @@ const RETRY: Duration = Duration::from_millis(100);
 #[derive(Default)]
 struct Lease {
     term: AtomicU64,
-    /// Its end, in nanoseconds of [`BootTime`].
+    /// Expiry time of the lease, in nanoseconds of [`BootTime`].
     until: AtomicU64,
 }
 
