@@ -88,15 +88,14 @@ pub(crate) fn redact(error: Error) -> Error {
 }
 
 pub(crate) fn message(error: &Error) -> String {
-    let chain = || std::iter::successors(Some(error as &(dyn StdError + 'static)), |error| (*error).source());
-    if let Some(Diagnosis(message)) = chain().find_map(|error| error.downcast_ref()) {
+    if let Some(Diagnosis(message)) = chain(error).find_map(|error| error.downcast_ref()) {
         return message.clone();
     }
     let text = error.to_string();
     let status = status(&text);
     let is_disk_full =
         |error: &std::io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
-    if status == Some("507") || chain().filter_map(|error| error.downcast_ref()).any(is_disk_full) {
+    if status == Some("507") || chain(error).filter_map(|error| error.downcast_ref()).any(is_disk_full) {
         return FULL.to_owned();
     }
     if status == Some("429") {
@@ -125,7 +124,7 @@ pub(crate) fn message(error: &Error) -> String {
             .to_owned()
     } else if cause.contains("UnknownIssuer") {
         "the S3 server's certificate is from an unknown CA. Set AWS_CA_BUNDLE to a file with that CA's certificate".to_owned()
-    } else if chain().any(|error| error.is::<object_store::client::HttpError>()) {
+    } else if chain(error).any(|error| error.is::<object_store::client::HttpError>()) {
         format!(
             "the S3 server cannot be reached: {cause}. Check the scheme and port of --storage-endpoint, \
              and that the server is running"
@@ -142,10 +141,14 @@ pub(crate) fn cause(error: &Error) -> String {
         (Some(code), _) => format!("error {code}"),
         (None, Some(status)) => format!("HTTP status {status}"),
         (None, None) => {
-            let chain = std::iter::successors(Some(error as &dyn StdError), |error| (*error).source());
-            chain.last().map(ToString::to_string).unwrap_or_default().chars().take(200).collect()
+            chain(error).last().map(ToString::to_string).unwrap_or_default().chars().take(200).collect()
         }
     }
+}
+
+/// Returns the error and its sources, from the outermost to the innermost.
+fn chain(error: &Error) -> impl Iterator<Item = &(dyn StdError + 'static)> {
+    std::iter::successors(Some(error as &(dyn StdError + 'static)), |error| (*error).source())
 }
 
 fn status(text: &str) -> Option<&str> {
