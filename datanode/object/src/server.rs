@@ -29,7 +29,6 @@ use crate::node::Node;
 use crate::options::Options;
 use crate::queue::Change;
 use crate::read::{self, Page};
-use crate::records::Swap;
 use crate::region::Region;
 use crate::sweep::{self, LiveRegions, SweepReport};
 use crate::{check, commit, diagnosis, follower, identity, listing, open, records, sizes};
@@ -347,14 +346,14 @@ async fn close(node: Arc<Node>, region: Arc<Region>) -> Result<(), Error> {
     let _reset = ResetOnDrop(Some(&region));
     let claim = Some(region.state()).filter(|state| state.is_writable).and_then(|state| state.claim.clone());
     let Some(claim) = claim else { return Ok(()) };
+    // A flush shortens the next open.
+    let Some(engine) = claim.engine.as_ref().filter(|it| it.has_unflushed_writes()) else { return Ok(()) };
     let flush = async {
-        // The swap fails for a replaced writer, whose flush would only log errors.
-        let is_owner = matches!(region.update(node.bucket(), &claim.stored, |_| {}).await?, Swap::Done(_));
-        match &claim.engine {
-            // A flush shortens the next open.
-            Some(engine) if is_owner && engine.has_unflushed_writes() => engine.flush().await,
-            _ => Ok(()),
-        }
+        // A replaced writer's flush would only log errors, and one into an erased prefix would block its restore.
+        let bucket = node.bucket();
+        let (_, stored) =
+            tokio::try_join!(identity::verify(bucket, &node.stored_id), records::load(bucket, region.id))?;
+        if stored.record.claim == claim.record().claim { engine.flush().await } else { Ok(()) }
     };
     if let Err(error) = node.within(CLOSE_FLUSH_TIMEOUT, "the flush", flush).await {
         tracing::debug!(region = %region.id, %error, "closing a region without a flush");

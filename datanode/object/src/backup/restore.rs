@@ -92,9 +92,13 @@ async fn prepare(bucket: &Bucket, location: &Location, index: &Index) -> Result<
     let records = list(bucket, records::FOLDER).await?;
     let is_unused =
         |text: &str| serde_json::from_str::<Identity>(text).is_ok_and(|it| it.installation.is_none());
-    // Datanodes keep writing to an erased prefix for a moment. No record names those objects.
-    let is_erased = records.is_empty() && text.as_deref().is_none_or(is_unused);
-    let found: Vec<ObjectMeta> = [records, list(bucket, engine::FOLDER).await?].concat();
+    let databases = list(bucket, engine::FOLDER).await?;
+    // Datanodes keep writing to an erased prefix for a moment, and on MinIO a new epoch even recreates a record. Data can be
+    // opened only through a record and a manifest.
+    let has_data =
+        !records.is_empty() && databases.iter().any(|it| it.location.extension() == Some("manifest"));
+    let is_erased = !has_data && text.as_deref().is_none_or(is_unused);
+    let found: Vec<ObjectMeta> = [records, databases].concat();
     let refuse = |what: &str| {
         Err(Error::Invalid(format!("it holds {what}. Restore to an empty prefix, or empty this one")))
     };

@@ -3,6 +3,7 @@
 use datanode::{Catalog as _, Recovery as _};
 use metasrv_core::recovery::{Claim, Owner, Span, partition};
 
+use super::faults::{Defect, Defective};
 use super::*;
 use crate::{BackupOptions, BackupReport, backup, restore, verify_backup};
 
@@ -274,6 +275,9 @@ async fn damage_and_mistaken_places_are_named() {
     fails(verify_backup(&world.location(), &options).await, "no backup");
     back_up(&world, &backups).await.unwrap();
     fails(restore(&backups.location(), &world.location(), &options).await, "it holds regions");
+    let without_id = world.copy();
+    without_id.store.delete(&"storage".into()).await.unwrap();
+    fails(restore(&backups.location(), &without_id.location(), &options).await, "it holds regions");
     fails(restore(&backups.location(), &backups.location(), &options).await, "it holds backups");
     let other = World::new();
     other.store.put(&"photos/a".into(), "1".into()).await.unwrap();
@@ -299,6 +303,47 @@ async fn damage_and_mistaken_places_are_named() {
     for (content, expected) in [("{", "is damaged"), (r#"{"format":2}"#, "Upgrade the datanode")] {
         backups.overwrite(&backups.last_object("backups", "").await, content).await;
         fails(verify_backup(&backups.location(), &options).await, expected);
+    }
+}
+
+/// Law: no order of a datanode's steps between the erasure of its prefix and its restart blocks the restore.
+#[tokio::test(start_paused = true)]
+async fn an_erased_prefix_is_restored_after_any_steps_of_its_last_datanode() {
+    #[derive(Clone, Copy, Debug)]
+    enum Step {
+        Write,
+        RaiseEpoch,
+        Close,
+        Wait,
+    }
+    let steps = [Step::Write, Step::RaiseEpoch, Step::Close, Step::Wait];
+    for number in 0..steps.len().pow(3) {
+        let steps = [0, 1, 2].map(|place| steps[number / steps.len().pow(place) % steps.len()]);
+        let (world, backups) = (quick_world(), World::new());
+        let a = world.process_on(Arc::new(Defective(world.store.clone(), Defect::UpdatesMissing))).await;
+        a.open(1, 1, "", "").await;
+        a.put_letters(1, 1, "1").await;
+        back_up(&world, &backups).await.unwrap();
+        world.delete("", "").await;
+
+        let mut epoch = 1;
+        for step in steps {
+            match step {
+                Step::Write => drop(a.try_put(1, epoch, "a", "lost").await),
+                Step::RaiseEpoch => {
+                    epoch += 1;
+                    drop(a.try_open(&request(1, epoch, range("", ""))).await);
+                }
+                Step::Close => a.regions.close(RegionId(1)).await.unwrap(),
+                Step::Wait => sleep(Duration::from_secs(60)).await,
+            }
+        }
+        a.crash();
+        ObjectRegions::connect(&world.location(), world.options()).await.unwrap();
+
+        let restored = restore(&backups.location(), &world.location(), &BackupOptions::default()).await;
+        assert!(restored.is_ok(), "{steps:?}: {restored:?}, {:?}", world.sizes("").await);
+        assert_eq!(recovered_content(&world).await, letters('a'..='z', "1"), "{steps:?}");
     }
 }
 

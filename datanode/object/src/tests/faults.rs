@@ -328,9 +328,11 @@ async fn oversized_writes_are_refused() {
 }
 
 #[derive(Clone, Copy, PartialEq, Debug)]
-enum Defect {
+pub(super) enum Defect {
     IgnoresCreate,
     IgnoresUpdate,
+    /// Accepts `If-Match` for a missing object, as MinIO does.
+    UpdatesMissing,
     /// Checks a condition, and writes later without a lock.
     Races,
     DropsMetadata,
@@ -338,7 +340,7 @@ enum Defect {
 }
 
 #[derive(Debug)]
-struct Defective(InMemory, Defect);
+pub(super) struct Defective(pub Arc<InMemory>, pub Defect);
 
 impl std::fmt::Display for Defective {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -358,6 +360,9 @@ impl ObjectStore for Defective {
             {
                 settle().await;
                 options.mode = PutMode::Overwrite;
+            }
+            (Defect::UpdatesMissing, PutMode::Update(_)) if self.0.head(path).await.is_err() => {
+                options.mode = PutMode::Overwrite
             }
             (Defect::DropsMetadata, _) => options.attributes = Default::default(),
             _ => {}
@@ -400,7 +405,7 @@ async fn the_check_names_each_defect_of_a_server() {
         (Defect::ClockAhead, "s behind the bucket's"),
     ];
     for (defect, expected) in cases {
-        let store = Arc::new(Defective(InMemory::new(), defect));
+        let store = Arc::new(Defective(Arc::default(), defect));
         let message =
             match ObjectRegions::connect(&Location::from_store(store.clone()), World::new().options).await {
                 Ok(regions) if defect == Defect::ClockAhead => regions.warnings().concat(),

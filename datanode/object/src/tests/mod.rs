@@ -58,7 +58,12 @@ impl World {
     }
 
     async fn process(&self) -> Process {
-        let store = FaultyStore::new(self.store.clone());
+        self.process_on(self.store.clone()).await
+    }
+
+    /// Starts a process that reaches the bucket through `server`.
+    async fn process_on(&self, server: Arc<dyn ObjectStore>) -> Process {
+        let store = FaultyStore::new(server);
         let regions = ObjectRegions::connect(&Location::from_store(Arc::new(store.clone())), self.options())
             .await
             .unwrap();
