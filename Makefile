@@ -297,7 +297,8 @@ scale: etcd
 # Network namespaces need root. The fleet faults and the disasters use all storages, and the follower, sidecar and heal faults PostgreSQL. Without FAULT, all faults run.
 FLEET_FAULTS := $(filter fleet-% disaster-%,$(or $(FAULT),fleet-))
 chaos: etcd $(if $(FLEET_FAULTS)$(findstring s3,$(ARGS)),s3) \
-		$(if $(FLEET_FAULTS)$(filter follower-% sidecar-% heal-%,$(FAULT))$(findstring postgres,$(ARGS)),postgres)
+		$(if $(FLEET_FAULTS)$(filter follower-% sidecar-% heal-%,$(FAULT))$(findstring postgres,$(ARGS)),postgres) \
+		$(if $(filter sidecar-%,$(or $(FAULT),sidecar-)),nginx)
 	$(PROGRAMS) --bin chaos --bin kv-shard --bin accounts
 	METASRV_BIN_DIR=$(TARGET)/$(PROFILE) $(TARGET)/$(PROFILE)/chaos \
 		$(if $(FAULT),--fault $(FAULT)) $(if $(ROUNDS),--rounds $(ROUNDS)) $(ARGS)

@@ -10,12 +10,15 @@
 //!   `sidecar_state_lost_in_planned_moves` counts the counters that lost an acknowledged increment.
 //! - `sidecar-singleton`: with `--while-owner`, the region moves, its sidecar gets SIGTERM or SIGKILL, and its application gets
 //!   SIGKILL. `sidecar_singleton_overlaps` counts the times that an application ran after its successor had started.
+//!
+//! `sidecar-sessions` measures a cost, and has no limit: the WebSockets of single users that a change ends, beside those behind nginx.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use metasrv_tests::figures::Figures;
 use metasrv_tests::http::{get, post};
 use metasrv_tests::nginx::Nginx;
@@ -38,6 +41,7 @@ use crate::workload::lock;
 
 const ROOMS: usize = 40;
 const MEMBERS_PER_ROOM: usize = 3;
+const SESSIONS: usize = 120;
 const MESSAGE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Time after which a member gives up on a silent connection. It outlasts a pause.
@@ -58,6 +62,8 @@ faults! {
         State("sidecar-state", 1),
         /// One application with `--while-owner`, through moves, stops and kills.
         Singleton("sidecar-singleton", 3),
+        /// WebSockets of single users through a scale-out, a kill and an outage of metasrv. The same behind nginx.
+        Sessions("sidecar-sessions", 5),
     }
     const FULL: Scale = Scale { nodes: 3, regions: 2 };
     const QUICK: Scale = Scale { nodes: 2, regions: 2 };
@@ -77,6 +83,15 @@ pub async fn run(order: &Order<RoomFault>) -> (Figures, bool) {
                 ("sidecar_state_lost_in_planned_moves", "counters", lost_state(scale, rounds).await)
             }
             RoomFault::Singleton => ("sidecar_singleton_overlaps", "lives", overlaps(scale, rounds).await),
+            RoomFault::Sessions => {
+                for has_nginx in [false, true] {
+                    if let Err(why) = lost_sessions(scale, rounds, has_nginx, &mut figures).await {
+                        eprintln!("error: sidecar-sessions: {why}");
+                        has_passed = false;
+                    }
+                }
+                continue;
+            }
         };
         has_passed &= result == Ok(0);
         let mut results = vec![(name, result)];
@@ -108,6 +123,10 @@ enum Change {
     /// `keyspace split` or `keyspace merge`.
     Reshape(&'static str),
     Move,
+    /// Starts the server with this index, and gives it its share of the regions.
+    Grow(usize),
+    /// Freezes metasrv until the leases have expired.
+    Outage,
 }
 
 /// Returns the steps of scaling out and in, a rolling restart, a move, a split and a merge.
@@ -208,6 +227,18 @@ impl Servers {
                 sleep(PAUSE).await;
                 process.signal(Signal::CONT);
             }
+            Change::Grow(at) => {
+                self.start_server(at, self.nginx.is_some()).await?;
+                if self.nginx.is_none() {
+                    let line = "rebalance --wait --timeout 25s";
+                    reach(line, async || self.site.command(line).await).await?;
+                }
+            }
+            Change::Outage => {
+                self.site.replicas[0].process.signal(Signal::STOP);
+                sleep(PAUSE).await;
+                self.site.replicas[0].process.signal(Signal::CONT);
+            }
             Change::Reshape(_) | Change::Move if self.nginx.is_some() => {}
             Change::Reshape(verb) => {
                 let line = format!("keyspace {verb} {KEYSPACE} --at {SPLIT_AT} --wait --timeout 25s");
@@ -292,6 +323,45 @@ async fn split_rooms(scale: Scale, rounds: usize, has_nginx: bool) -> Result<usi
         worst = worst.max(split);
     }
     Ok(worst)
+}
+
+/// Adds a figure for each change: the median number of WebSockets that it ends. Each WebSocket has a key of its own.
+async fn lost_sessions(
+    scale: Scale,
+    rounds: usize,
+    has_nginx: bool,
+    figures: &mut Figures,
+) -> Result<(), String> {
+    let flags = format!("--no-hooks --route /keys/{{key}} --regions {}", scale.nodes * (scale.nodes + 1));
+    let mut servers = Servers::start(scale, &flags, has_nginx).await?;
+    let spare = servers.servers.len() - 1;
+    let cases = [
+        ("scale_out", Change::Grow(spare), Some(Change::End(spare, Signal::TERM))),
+        ("kill", Change::End(0, Signal::KILL), Some(Change::Grow(0))),
+        ("outage", Change::Outage, None),
+    ];
+    for (name, change, undo) in cases {
+        let mut counts = Vec::new();
+        for _ in 0..rounds {
+            let (addrs, mut sockets) = (lock(&servers.addrs).clone(), Vec::new());
+            for (key, addr) in (0..SESSIONS).zip(addrs.iter().cycle()) {
+                let path = format!("/keys/{key}/socket");
+                sockets.push(reach("a session opens", async || WebSocket::connect(addr, &path).await).await?);
+            }
+            servers.apply(change).await?;
+            let replies = join_all(sockets.iter_mut().map(|it| timeout(SILENCE, it.exchange("hello")))).await;
+            counts.push(replies.iter().filter(|reply| !matches!(reply, Ok(Some(_)))).count());
+            drop(sockets);
+            if let Some(undo) = undo {
+                servers.apply(undo).await?;
+            }
+        }
+        counts.sort_unstable();
+        let (proxy, median) = (if has_nginx { "nginx" } else { "sidecar" }, counts.get(rounds / 2));
+        println!("{proxy}, {change:?}: {counts:?} of {SESSIONS} sessions are lost");
+        figures.add(&format!("{proxy}_sessions_lost_in_{name}"), count(*median.unwrap_or(&0)), "sessions");
+    }
+    Ok(())
 }
 
 /// Increments a counter in memory without end, and notes it in `lost` if it ever falls back.

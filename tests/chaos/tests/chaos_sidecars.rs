@@ -21,6 +21,15 @@ mod soak {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_scale_out_and_an_outage_end_sessions_only_behind_sidecars() {
+        let printed = crate::run_quickly("--fault sidecar-sessions", 0).await;
+        for change in ["scale_out", "outage"] {
+            let lost = |proxy| printed.figure(&format!("{proxy}_sessions_lost_in_{change}"));
+            assert!(lost("sidecar") > 0.0 && lost("nginx") == 0.0, "{}", printed.0);
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn workers_heal_after_a_bad_release() {
         super::heals("heal-release").await;
     }
