@@ -43,8 +43,8 @@ fn findings_need_an_unbroken_series_of_puts() {
     let at = |second: u64| BootTime::from_millis(second * 1_000);
     let (mut evidence, [a, b]) = (Evidence::default(), ["a", "b"].map(|name| Key::ranged(name.to_owned())));
     for second in 1..=120 {
-        evidence.record(&a, at(second - 1), second > 30, at(second));
-        evidence.record(&b, at(second - 1), true, at(second));
+        evidence.record(&a, at(second - u64::from(second <= 30)), second > 30, at(second));
+        evidence.record(&b, at(second), true, at(second));
         let expected = match second {
             16..=30 => Some(Finding::KeyFails),
             91.. => Some(Finding::AllWork),
@@ -55,6 +55,8 @@ fn findings_need_an_unbroken_series_of_puts() {
         assert_eq!(evidence.finding_since(at(second + 1), at(second + 2)), None, "no put since {second}");
     }
     assert_eq!(evidence.finding(at(130)), None, "the clients have stopped");
+    evidence.record(&a, at(119), true, at(121));
+    assert_eq!(evidence.finding(at(121)), None, "a put has waited for a failover");
     evidence.record(&a, at(130), false, at(131));
     evidence.record(&a, at(150), false, at(151));
     assert_eq!(evidence.finding(at(151)), None, "two failures are no series");

@@ -14,14 +14,17 @@ const LONG_FAILURE: Duration = Duration::from_secs(15);
 const LONG_SUCCESS: Duration = Duration::from_secs(60);
 
 /// The longest time between two outcomes of one series. After a longer pause, nobody knows what a put would have met.
-const MAX_PAUSE: Duration = Duration::from_secs(5);
+pub(super) const MAX_PAUSE: Duration = Duration::from_secs(5);
+
+/// A put that succeeds later than this may have waited for a failover, during which its region had no writer.
+const SLOW_PUT: Duration = Duration::from_millis(500);
 
 /// A lasting outcome of client puts, which `metactl status` must not contradict.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Finding {
     /// Every put of one key has failed for over 15 s.
     KeyFails,
-    /// All puts have succeeded for over 60 s.
+    /// All puts have succeeded promptly for over 60 s.
     AllWork,
 }
 
@@ -59,7 +62,8 @@ impl Evidence {
     pub fn record(&mut self, key: &Key, began: BootTime, has_succeeded: bool, now: BootTime) {
         let failures = self.failures.remove(key);
         if has_succeeded {
-            self.successes = Some(Series::extended(self.successes, now, now));
+            let unbroken = self.successes.filter(|_| now.since(began) <= SLOW_PUT);
+            self.successes = Some(Series::extended(unbroken, now, now));
         } else {
             self.successes = None;
             self.failures.insert(key.clone(), Series::extended(failures, began, now));

@@ -24,7 +24,7 @@ use metasrv_tests::metactl;
 use metasrv_tests::wait::now;
 use tokio::task::JoinSet;
 
-use self::evidence::{Evidence, Finding};
+use self::evidence::{Evidence, Finding, MAX_PAUSE};
 use crate::workload::lock;
 
 /// Pause between two comparisons.
@@ -107,11 +107,12 @@ impl Watch {
 
 /// Waits until a later put shows that the finding still applies now, or until the finding ends.
 async fn is_confirmed(evidence: &Mutex<Evidence>, finding: Finding) -> bool {
-    let answered_at = now();
+    // Other regions go on while one fails over, so a put that was pending during `status` must get the time to end.
+    let since = now() + if finding == Finding::AllWork { MAX_PAUSE } else { Duration::ZERO };
     loop {
         tokio::time::sleep(INTERVAL).await;
         let (evidence, now) = (lock(evidence), now());
-        if evidence.finding_since(answered_at, now) == Some(finding) {
+        if evidence.finding_since(since, now) == Some(finding) {
             return true;
         }
         if evidence.finding(now) != Some(finding) {
