@@ -35,7 +35,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::order::{Order, Scale, faults};
-use crate::report::count;
+use crate::report::{count, percentile};
 use crate::storage::StorageKind;
 use crate::workload::lock;
 
@@ -356,10 +356,9 @@ async fn lost_sessions(
                 servers.apply(undo).await?;
             }
         }
-        counts.sort_unstable();
-        let (proxy, median) = (if has_nginx { "nginx" } else { "sidecar" }, counts.get(rounds / 2));
+        let (proxy, median) = (if has_nginx { "nginx" } else { "sidecar" }, percentile(&counts, 50));
         println!("{proxy}, {change:?}: {counts:?} of {SESSIONS} sessions are lost");
-        figures.add(&format!("{proxy}_sessions_lost_in_{name}"), count(*median.unwrap_or(&0)), "sessions");
+        figures.add(&format!("{proxy}_sessions_lost_in_{name}"), count(median), "sessions");
     }
     Ok(())
 }

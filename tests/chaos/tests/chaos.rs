@@ -82,7 +82,7 @@ fn percentiles_are_values_that_were_measured() {
     let three = [ms(30), ms(10), ms(20)];
     assert_eq!(percentile(&three, 50), ms(20));
     assert_eq!(percentile(&three, 99), ms(30));
-    assert_eq!(percentile(&[], 99), Duration::ZERO);
+    assert_eq!(percentile::<Duration>(&[], 99), Duration::ZERO);
 }
 
 /// Goal: gaps are those of single nodes, and one that is open counts. Method: two nodes, one of which falls silent.

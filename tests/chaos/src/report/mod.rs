@@ -13,7 +13,7 @@ use metasrv_tests::figures::Figures;
 use crate::storage::StorageKind;
 
 /// Returns the smallest value that is at least as large as `percent` of all values (nearest rank), or zero if there is none.
-pub fn percentile(values: &[Duration], percent: usize) -> Duration {
+pub fn percentile<T: Copy + Ord + Default>(values: &[T], percent: usize) -> T {
     let mut sorted = values.to_vec();
     sorted.sort_unstable();
     let rank = (sorted.len() * percent).div_ceil(100).max(1);
