@@ -93,8 +93,8 @@ async fn prepare(bucket: &Bucket, location: &Location, index: &Index) -> Result<
     let is_unused =
         |text: &str| serde_json::from_str::<Identity>(text).is_ok_and(|it| it.installation.is_none());
     let databases = list(bucket, engine::FOLDER).await?;
-    // Datanodes keep writing to an erased prefix for a moment, and on MinIO a new epoch even recreates a record. Data can be
-    // opened only through a record and a manifest.
+    // Datanodes keep writing logs to an erased prefix for a moment, and on MinIO a new epoch even recreates a record. No
+    // database opens without a manifest, so such objects are no reason to refuse.
     let has_data =
         !records.is_empty() && databases.iter().any(|it| it.location.extension() == Some("manifest"));
     let is_erased = !has_data && text.as_deref().is_none_or(is_unused);

@@ -306,7 +306,8 @@ async fn damage_and_mistaken_places_are_named() {
     }
 }
 
-/// Law: no order of a datanode's steps between the erasure of its prefix and its restart blocks the restore.
+/// Law: no three of these steps between the erasure of a prefix and its datanode's restart block the restore. A new epoch
+/// together with a background flush would block it, and the user then has to empty the prefix again.
 #[tokio::test(start_paused = true)]
 async fn an_erased_prefix_is_restored_after_any_steps_of_its_last_datanode() {
     #[derive(Clone, Copy, Debug)]
