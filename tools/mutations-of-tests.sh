@@ -131,6 +131,7 @@ try SilenceFollowsLease metasrv-control fleet::long_leases::a_datanode_is_lost
 try LongLeasesAreInherited metasrv-control fleet::long_leases::a_successor_continues
 try LostTermsHoldGrants metasrv-control fleet::long_leases::a_leader_completes
 try LongLeaseIsRemembered metasrv-control fleet::long_leases::a_replica_notices
+try LongLeasesOutlastShedding metasrv-control fleet::long_leases::a_lasting_overload
 
 # The model or the simulation sees these rules too. The procedure runner's tests must notice them in the real control loop.
 for pair in UndoRaisesEpoch:faults SourceIsWaitedFor:faults GapIsWithheld:faults UnknownIsSettled:faults WritesCompareRevisions:undone; do

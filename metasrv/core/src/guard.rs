@@ -218,6 +218,7 @@ rules! {
         LongLeasesAreInherited = "a new leader begins with long leases if its predecessor had them",
         LostTermsHoldGrants = "a leader grants nothing while leases may be valid that the store does not record",
         LongLeaseIsRemembered = "a replica that has seen long leases notices a store that no longer records them",
+        LongLeasesOutlastShedding = "leases stay long while the leader tries its normal pace after an overload",
     }
     /// Rules that the interruption test checks on a real storage.
     INTERRUPTIONS {

@@ -91,8 +91,8 @@ impl Lag {
     /// Starts or prolongs shedding.
     pub fn shed(&mut self, now: BootTime) {
         if !std::mem::replace(&mut self.is_shedding, Safeguard::BacklogSlowsPace.is_enabled()) {
-            let is_relapse = self.shed_until.is_some_and(|ended| now.since(ended) < RELAPSE_TIME);
-            self.hold = if is_relapse { self.hold.saturating_mul(2).min(HOLDS.1) } else { HOLDS.0 };
+            self.hold =
+                if self.may_relapse(now) { self.hold.saturating_mul(2).min(HOLDS.1) } else { HOLDS.0 };
         }
         self.shed_until = Some(now + self.hold);
     }
@@ -110,6 +110,12 @@ impl Lag {
     /// Returns whether the replica sheds.
     pub fn is_shedding(&self) -> bool {
         self.is_shedding
+    }
+
+    /// Returns whether the replica has shed so recently that it is unknown whether it bears its normal load.
+    #[doc(hidden)]
+    pub fn may_relapse(&self, now: BootTime) -> bool {
+        self.shed_until.is_some_and(|ended| now.since(ended) < RELAPSE_TIME)
     }
 }
 

@@ -69,20 +69,21 @@ impl Pacing {
         let is_wanted = self.is_lease_adaptive && Safeguard::LongLeasesAreInherited.is_enabled();
         let Some(lease) = self.term.leadership.inherited_lease(now).filter(|_| is_wanted) else { return };
         let lease = lease.clamp(timing.region_lease, lease_length::longest(timing.region_lease));
-        // If the size of the fleet does not explain the lease, the predecessor was shedding. That has hidden its lag.
+        // If the size of the fleet does not explain the lease, the predecessor was overloaded. Shedding has hidden its lag.
         if pacing::lease(timing, nodes, lease) < lease {
             self.term.metrics.lags.update(|lags| lags.own.shed(now));
         }
         self.term.leadership.lease_lengths().want(lease, lease, self.term.clock.as_ref());
     }
 
-    /// Starts shedding at the first sign of lag if the fleet is large and its leases can still grow. A second later, its
-    /// queries of the standbys would add more work than the heartbeats that bring it the longer leases.
+    /// Starts shedding at the first sign of lag if the fleet is large, but too small to need the longest lease at rest. A
+    /// second later, its queries of the standbys would add more work than the heartbeats that bring it the longer leases.
     /// Call this in each tick of the control loop.
     pub fn anticipate_overload(&self, now: BootTime) {
-        let leadership = &self.term.leadership;
+        let (timing, nodes) = (self.term.leadership.timing(), self.live_datanodes.load(Ordering::Relaxed));
+        let granted = self.term.leadership.lease_lengths().granted();
         if self.is_lease_adaptive
-            && leadership.lease_lengths().granted() < lease_length::longest(leadership.timing().region_lease)
+            && pacing::lease(timing, nodes, granted) < lease_length::longest(timing.region_lease)
             && !self.is_shedding()
             && !self.response_deadline().is_zero()
             && self.term.metrics.lags.get().own.peak() >= EARLY_LAG
@@ -92,7 +93,7 @@ impl Pacing {
         }
         // A leader that sheds counts its datanodes rarely.
         if self.is_shedding() {
-            self.adjust_heartbeat_interval(self.live_datanodes.load(Ordering::Relaxed));
+            self.adjust_heartbeat_interval(nodes);
         }
     }
 
@@ -103,7 +104,9 @@ impl Pacing {
         let (lag, is_shedding) = (lags.own.peak(), lags.own.is_shedding());
         let (mut wanted, mut expected) = (timing.region_lease, timing.region_lease);
         if self.is_lease_adaptive {
-            wanted = if is_shedding { present } else { pacing::lease(timing, nodes, present) };
+            // If the overload returns with the normal pace, short leases would not survive a change of leader.
+            let is_on_trial = lags.own.may_relapse(now) && Safeguard::LongLeasesOutlastShedding.is_enabled();
+            wanted = if is_shedding || is_on_trial { present } else { pacing::lease(timing, nodes, present) };
             // The lag of a leader that hangs is no reason for long leases, because it grants none.
             let is_working = lags.progress_at.is_some_and(|at| now.since(at) < FAR_BEHIND);
             // Every datanode must get a long lease before its short one expires, so neither step waits for the shedding.

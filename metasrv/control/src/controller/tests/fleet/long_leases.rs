@@ -68,7 +68,7 @@ async fn leases_lengthen_and_the_record_returns_after_the_last_long_one() {
     assert_eq!(lengths(&world).await, (5, 5));
     overload_for(&world, 2).await;
     assert_eq!(lengths(&world).await, (20, 20));
-    lag_for(&world, 0, 11).await;
+    lag_for(&world, 0, 21).await;
     assert_eq!(lengths(&world).await, (5, 20));
     lag_for(&world, 0, 18).await;
     assert_eq!(lengths(&world).await, (5, 20));
@@ -77,6 +77,23 @@ async fn leases_lengthen_and_the_record_returns_after_the_last_long_one() {
     freeze(&world, 1, true);
     sleep(7).await;
     assert_eq!(sources(&world.failovers().await), [1].into());
+}
+
+/// Law: leases stay long if the overload shows again, or the leader changes, at any point in a trial of the normal pace.
+#[tokio::test(start_paused = true)]
+async fn a_lasting_overload_has_no_short_leases() {
+    for (trial_seconds, changes_leader) in [1, 5, 9].into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        let mut world = world().await;
+        overload_for(&world, 2).await;
+        lag_for(&world, 0, 10 + trial_seconds).await;
+        assert!(!world.leader().pacing().is_shedding());
+        assert_eq!(lengths(&world).await, (20, 20), "{trial_seconds} s");
+        if changes_leader {
+            world.change_leader().await;
+        }
+        lag_for(&world, 300, 1).await;
+        assert_eq!(lengths(&world).await, (20, 20), "{trial_seconds} s, {changes_leader}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -101,7 +118,7 @@ async fn leases_stay_short_while_the_store_is_full_or_the_leader_hangs() {
     assert_eq!(lengths(&world).await, (20, 20));
 
     world.store.set_full(true);
-    lag_for(&world, 0, 40).await;
+    lag_for(&world, 0, 50).await;
     assert_eq!(lengths(&world).await, (5, 20));
     assert_eq!(world.leader().leadership().lease_lengths().longest(), Duration::from_secs(5));
 }
@@ -127,7 +144,7 @@ async fn a_successor_continues_long_leases_and_waits_for_them() {
     assert_eq!(lengths(&world).await, (20, 20));
     lag_for(&world, 0, 23).await;
     assert_eq!(world.failovers().await, []);
-    lag_for(&world, 0, 10).await;
+    lag_for(&world, 0, 20).await;
     assert_eq!((sources(&world.failovers().await), lengths(&world).await), ([1].into(), (5, 5)));
 }
 
