@@ -43,7 +43,7 @@ mutations-of-tests: unit-mutations proof-programs
 	$(PROOF)/interruptions --mutations
 
 # The deep suite `proof`. It ignores SEEDS, SEED and ARGS, so that it always checks everything.
-deep-proof: etcd proof-programs unit-mutations
+deep-proof: etcd postgres s3 proof-programs unit-mutations
 	$(STAGE) 'proof: model and its mutations' $(PROOF)/model
 	$(STAGE) 'proof: 200 new seeds' $(PROOF)/sim --seeds 200
 	$(STAGE) 'proof: interruptions in a directory' $(PROOF)/interruptions
