@@ -7,10 +7,9 @@ set -eu
 
 directory=${1:?a directory}
 compiled=${CARGO_TARGET_DIR:-$(dirname "$0")/../target}/debug
-[ ! -d "$directory/debug" ] && [ -d "$compiled/deps" ] || exit 0
+[ ! -d "$directory/debug" ] && [ -d "$compiled/build" ] || exit 0
 
-mkdir -p "$directory/debug"
-directory=$(cd "$directory" && pwd)
-# Cargo compares modification times, and compiles again whatever is missing from the copy.
-(cd "$compiled" && cp -a --parents .fingerprint build deps/lib* "$directory/debug") ||
+mkdir -p "$directory/debug/build"
+# Cargo compares modification times, and compiles again whatever is missing from the copy. It compiles this tree's own crates again anyway.
+find "$compiled/build" -mindepth 1 -maxdepth 1 ! -name 'metasrv*' ! -name 'datanode*' -exec cp -a -t "$directory/debug/build" {} + ||
     echo "note: not all libraries could be copied from $compiled"

@@ -15,7 +15,7 @@ jobs:
     timeout-minutes: 90
     # The tests need Debian's packages and network namespaces.
     container: &container
-      image: rust:1.95.0-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --shm-size 8g --volume /var/lib/docker
     steps:
       - uses: actions/checkout@v5

@@ -27,7 +27,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
     # The packages need a C library at least as new as this one.
-    container: rust:1.95.0-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v5
       - run: cargo install --locked mdbook@0.5.2 mdbook-mermaid@0.17.0

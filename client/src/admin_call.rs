@@ -378,7 +378,7 @@ impl AdminCaller {
         self.client.forget_leader(asked);
         if let Some(named) = named {
             let followed = named != asked.addr && self.client.hint(&named, self.client.highest_term());
-            return not_leader(Some(named).filter(|_| followed));
+            return not_leader(followed.then_some(named));
         }
         match self.client.ask_leader().await {
             Ok(leader) if leader == *asked && !is_not_leader(status) => {

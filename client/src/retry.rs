@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use metasrv_core::backoff::Backoff;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 

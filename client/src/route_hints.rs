@@ -173,7 +173,7 @@ impl HintMap {
 mod tests {
     use metasrv_proto::admin::{self, WatchRoutesResponse};
     use rand::rngs::StdRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     use super::*;
 

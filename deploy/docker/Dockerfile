@@ -5,7 +5,7 @@
 # The programs run as a non-root user, need no shell, and do not write to the root file system. The base image needs glibc 2.36 or
 # newer and libgcc, and CA certificates if the bucket uses HTTPS. For a shell, pass --build-arg BASE=debian:bookworm-slim.
 # Without access to a registry, use deploy/docker/offline.sh. It builds the last stage of this file on a base made from Debian packages.
-ARG BUILDER=rust:1.91-bookworm
+ARG BUILDER=rust:1.100-bookworm
 ARG BASE=gcr.io/distroless/cc-debian13:nonroot
 
 FROM ${BUILDER} AS build

@@ -1,5 +1,5 @@
 # Build it from the top of the repository: docker build -f examples/accounts/Dockerfile -t accounts:dev .
-FROM rust:1.91-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN cargo build --locked --release -p accounts && strip -o /accounts target/release/accounts

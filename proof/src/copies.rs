@@ -148,12 +148,12 @@ impl Specification for Bounds {
                 };
                 world.metadata = Metadata { epoch: model.above(epoch)?, routed, ..world.metadata };
             }
-            Step::Copies => world.copy = Some(Some(world.storage).filter(|_| world.copy.is_none())?),
+            Step::Copies => world.copy = Some(world.copy.is_none().then_some(world.storage)?),
             Step::PutsBack => {
                 world.storage = world.copy.filter(|_| !world.is_rewound && !world.has_recovered)?;
                 (world.writer, world.is_rewound) = (None, true);
             }
-            Step::Saves => world.saved = Some(Some(world.metadata).filter(|_| world.saved.is_none())?),
+            Step::Saves => world.saved = Some(world.saved.is_none().then_some(world.metadata)?),
             Step::RollsBack => {
                 world.metadata = world.saved.filter(|_| !world.is_rewound && !world.has_recovered)?;
                 (world.writer, world.is_rewound) = (None, true);

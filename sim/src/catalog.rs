@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use datanode::{Epoch, KeyRange};
-use rand::Rng as _;
+use rand::RngExt as _;
 
 /// The share of take-overs that fail until they are undone or the storage heals.
 const FAILING_SHARE: f64 = 0.2;

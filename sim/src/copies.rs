@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use datanode::{Epoch, FollowOutcome, Following, KeyRange, RegionError, RegionId};
 use metasrv_core::follower::WARM_INTERVALS;
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use crate::host::true_time;
 use crate::plant::Plant;

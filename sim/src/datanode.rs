@@ -17,7 +17,7 @@ use metasrv_proto::admin::RenewedSet;
 use metasrv_proto::admin::key_value_server::KeyValueServer;
 use metasrv_proto::meta::{RegionLease, Role};
 use metasrv_tls::Dialer;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;

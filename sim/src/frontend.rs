@@ -10,7 +10,7 @@ use metasrv_client::{Route, Router};
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{GetRequest, PutRequest};
 use metasrv_tls::{DeferredClose, Dialer};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
@@ -56,7 +56,7 @@ impl Frontend {
     /// Runs one client, which cycles through the keys forever, starting at index `first`.
     pub async fn run(self: Arc<Frontend>, first: usize) {
         let session = self.router.tracking_writes();
-        for turn in first.. {
+        for turn in first..=usize::MAX {
             let (idle, reads) = {
                 let mut random = rand::rng();
                 (random.random_range(0..=IDLE_MS), random.random_bool(0.3))

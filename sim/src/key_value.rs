@@ -9,7 +9,7 @@ use metasrv_proto::admin::{
     DatanodeStatusRequest, DatanodeStatusResponse, GetRequest, GetResponse, PutRequest, PutResponse,
     ScanRequest, ScanResponse,
 };
-use rand::Rng as _;
+use rand::RngExt as _;
 use tonic::{Request, Response, Status};
 
 use crate::copies::Copies;

@@ -18,7 +18,7 @@ use metasrv_proto::admin::{
 use metasrv_proto::key::place;
 use metasrv_proto::meta::Role;
 use metasrv_tls::Dialer;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use tokio::task::JoinSet;
 
@@ -455,7 +455,7 @@ async fn perform(
             operations.drop_region(DropRegionRequest { region_id: region, reason }).await.map(drop)
         }
         Operation::Migrate => {
-            let to_node = Some(node).filter(|_| !number.is_multiple_of(3));
+            let to_node = (!number.is_multiple_of(3)).then_some(node);
             operations
                 .migrate_region(MigrateRegionRequest { region_id: region, to_node, reason })
                 .await

@@ -13,7 +13,7 @@ use metasrv_base::metrics::Metrics;
 use metasrv_core::suspicion::STABLE_TERM_DURATION;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tracing::{Dispatch, Level};
 
 use crate::datanode::Process;

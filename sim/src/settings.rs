@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use metasrv_core::guard::Safeguard;
 use metasrv_core::timing::Timing;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 

@@ -12,7 +12,7 @@ use metasrv_core::automatic_id;
 use metasrv_core::time::Clock as _;
 use metasrv_proto::admin::CandidateRecord;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::watch;
 
 use crate::catalog::Catalog;

@@ -35,8 +35,8 @@ def seed_target() -> None:
     if (TARGET / "install/debug").exists():
         return
     subprocess.run(["sh", ROOT / "tools/seed-target.sh", TARGET / "install"], check=True)
-    for fingerprint in TARGET.glob("install/debug/.fingerprint/etcd-client-*"):
-        shutil.rmtree(fingerprint)
+    for build in TARGET.glob("install/debug/build/etcd-client"):
+        shutil.rmtree(build)
 
 
 def build_embedder(directory: Path, environment: dict[str, str]) -> None:

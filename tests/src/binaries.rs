@@ -77,11 +77,13 @@ pub fn target_directory() -> PathBuf {
 /// `target/debug` or `target/release`, whichever this test was built into.
 fn profile_directory() -> PathBuf {
     let own = std::env::current_exe().expect("a process knows its own binary");
-    let mut directory = own.parent().expect("a binary stands in a directory");
-    if directory.ends_with("deps") || directory.ends_with("examples") {
-        directory = directory.parent().expect("deps stands in a directory");
-    }
-    directory.to_owned()
+    // Cargo puts a test into `build/PACKAGE/HASH/out`, and an example into `examples`.
+    let depth = match own.parent().and_then(|directory| directory.file_name()?.to_str()) {
+        Some("out") => 5,
+        Some("examples") => 2,
+        _ => 1,
+    };
+    own.ancestors().nth(depth).expect("the binary is in a target directory").to_owned()
 }
 
 /// Builds `metasrv`, `metactl`, `datanode` and this program, unless they are up to date.

@@ -9,7 +9,7 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::Mutex;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 
 /// Linux gives ports from 32768 to outgoing connections.
 const RANGE: std::ops::Range<u16> = 12_000..32_000;

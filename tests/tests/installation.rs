@@ -73,8 +73,8 @@ async fn an_emptied_etcd_is_no_new_installation() {
     let saved = on_store(&cluster, "snapshot save b.snapshot").await;
     assert!(saved.said.contains("nothing is stored"), "somebody has created an installation: {saved:?}");
 
-    for index in 0..2 {
-        cluster.replicas[index].terminate(LONG).await;
+    for replica in &mut cluster.replicas[..2] {
+        replica.terminate(LONG).await;
     }
     for index in 0..2 {
         cluster.start_replica(index);
@@ -91,8 +91,8 @@ async fn an_emptied_etcd_is_no_new_installation() {
     assert!(["b.snapshot", "other/b.snapshot"].iter().all(|file| !cluster.directory().join(file).exists()));
     metactl::on(&cluster, "region create --count 1").await.fails(5, &["snapshot restore", "#give-up-data"]);
 
-    for index in 0..2 {
-        cluster.replicas[index].terminate(LONG).await;
+    for replica in &mut cluster.replicas[..2] {
+        replica.terminate(LONG).await;
     }
     let restored = on_store(&cluster, "snapshot restore a.snapshot --yes").await;
     assert_eq!(restored.code, 0, "{restored:?}");

@@ -34,6 +34,7 @@ use tokio_rustls::rustls::crypto::CryptoProvider;
 
 /// Returns the crypto provider. Each configuration names it explicitly, because any other crate could set the
 /// process-wide default first.
+#[allow(deprecated, reason = "the workspace's Cargo.toml says why the provider is ring")]
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(tokio_rustls::rustls::crypto::ring::default_provider())
 }

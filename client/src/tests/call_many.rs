@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use metasrv_proto::key::place;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tonic::{Code, Status};
 
 use super::fake_regions::{LIMIT, RESPONSE_DELAY, Regions, bounds, key};

@@ -2,7 +2,7 @@
 
 use metasrv_proto::key::place;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tonic::Status;
 
 use super::fake_regions::{LIMIT, RESPONSE_DELAY, Regions, bounds, key};

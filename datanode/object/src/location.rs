@@ -201,6 +201,7 @@ impl Location {
             },
             Kind::S3 { bucket, prefix } => {
                 // Fails only if the program has already chosen a provider, which is then used.
+                #[allow(deprecated, reason = "the workspace's Cargo.toml says why the provider is ring")]
                 let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
                 let builder = self.s3_builder()?.with_bucket_name(bucket);
                 let source = credentials::source(&self.aws_variables(), false)?;

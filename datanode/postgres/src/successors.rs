@@ -68,9 +68,7 @@ impl Successors {
 
     fn push(&self, waiter: Waiter) {
         let mut waiters = self.waiters();
-        while waiters.front().is_some_and(|first| first.offer.is_closed()) {
-            waiters.pop_front();
-        }
+        while waiters.pop_front_if(|first| first.offer.is_closed()).is_some() {}
         waiters.push_back(waiter);
     }
 

@@ -89,6 +89,7 @@ impl TlsSettings {
 
     /// Reads the certificate files. The connector sets `is_used` when a server presents its certificate.
     pub fn connector(&self, is_used: Arc<AtomicBool>) -> Result<MakeRustlsConnect> {
+        #[allow(deprecated, reason = "the workspace's Cargo.toml says why the provider is ring")]
         let provider = Arc::new(crypto::ring::default_provider());
         let is_enabled = self.mode != "disable";
         let trust = if is_enabled { self.trust()? } else { None };

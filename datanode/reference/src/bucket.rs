@@ -80,8 +80,7 @@ impl BucketSettings {
         let mut options = Options::default();
         let has_interval = reader.is_given("commit-interval");
         options.commit_interval = if has_interval { commit_interval? } else { Duration::ZERO };
-        options.commit_budget =
-            Some(commit_budget?).filter(|_| !has_interval || reader.is_given("commit-budget"));
+        options.commit_budget = (!has_interval || reader.is_given("commit-budget")).then_some(commit_budget?);
         options.cache_bytes = cache?;
         (options.write_buffer_bytes, options.gc_delay) = (write_buffer?, gc_delay?);
         Some(BucketSettings { location: location?, options })

@@ -132,7 +132,7 @@ impl DatanodeSession {
         HeartbeatRequest {
             duration_since_epoch,
             region_stats,
-            region_set: Some(region_set).filter(|_| handshake || self.supports_digests),
+            region_set: (handshake || self.supports_digests).then_some(region_set),
             capabilities: if handshake { self.shared.capabilities.clone() } else { Vec::new() },
             info: handshake.then(|| Box::new(self.shared.info.clone())),
             directory_lock: self.shared.directory_lock.clone().filter(|_| handshake).map(Box::new),

@@ -82,7 +82,7 @@ impl UdpRenewer {
     async fn run_at(&mut self, leader: &str, interval: Duration) {
         // Start after a random delay, because a new leader is busy with handshakes at first.
         sleep(interval.mul_f64(rand::random_range(1.0..5.0))).await;
-        for attempt in 0.. {
+        for attempt in 0..=usize::MAX {
             let ended = match self.shared.client.config().dialer.datagrams(leader, attempt).await {
                 Ok(socket) => self.renew(socket, interval).await,
                 Err(error) => Err(error),

@@ -45,7 +45,7 @@ impl LeadershipLease {
     /// expected create revision.
     pub fn renew(&self, sent_at: BootTime, election_ttl: Duration, now: BootTime) -> Renewal {
         let offered = (sent_at + timing::leadership(election_ttl)).as_nanos();
-        let update = self.until.fetch_update(Ordering::AcqRel, Ordering::Acquire, |until| {
+        let update = self.until.try_update(Ordering::AcqRel, Ordering::Acquire, |until| {
             holds(Rule::LateEvidenceRevivesNothing, now.as_nanos() < until).then(|| until.max(offered))
         });
         match update {

@@ -213,10 +213,11 @@ impl Chronicle {
         }
         self.leader = Some(LastLeader { name: name.clone(), term, missed: 0 });
         self.heartbeat_samples.push_back((at, term, leader.heartbeats));
-        while self.heartbeat_samples.front().is_some_and(|(from, ..)| at.saturating_sub(*from) > RATE_WINDOW)
-        {
-            self.heartbeat_samples.pop_front();
-        }
+        while self
+            .heartbeat_samples
+            .pop_front_if(|(from, ..)| at.saturating_sub(*from) > RATE_WINDOW)
+            .is_some()
+        {}
         if let Some(told) = told {
             self.record(at, told);
         }

@@ -174,9 +174,7 @@ async fn select_playground(which: &PlaygroundSelector) -> Result<RunningPlaygrou
 
 fn table(listing: &Listing, hints: &Hints) -> String {
     let mut table = Table::new();
-    table
-        .load_preset(presets::NOTHING)
-        .set_header(["NAME", "PROGRAM", "PID", "STATE", "GRPC", "HTTP", "LOG"]);
+    table.load_style(presets::NOTHING).set_header(["NAME", "PROGRAM", "PID", "STATE", "GRPC", "HTTP", "LOG"]);
     for process in &listing.processes {
         table.add_row([
             process.name.clone(),

@@ -139,7 +139,7 @@ pub fn render_pairs(facts: &[(&str, String)]) -> String {
 /// Renders cells in aligned columns. On a terminal, long cells are wrapped.
 pub fn render_aligned(rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).add_rows(rows);
+    table.load_style(presets::NOTHING).add_rows(rows);
     if let Some(width) = terminal::width().and_then(|width| u16::try_from(width + 2).ok()) {
         table.set_content_arrangement(ContentArrangement::Dynamic).set_width(width);
         keep_words_whole(&mut table, width);

@@ -98,7 +98,7 @@ fn render(settings: &Settings, format: Format) -> String {
         }
         Format::Table => {
             let mut table = Table::new();
-            table.load_preset(presets::NOTHING).set_header(["SETTING", "VALUE", "SOURCE"]);
+            table.load_style(presets::NOTHING).set_header(["SETTING", "VALUE", "SOURCE"]);
             for row in rows {
                 table.add_row([
                     row.name,

@@ -192,9 +192,7 @@ impl State {
             return Err(future());
         }
         self.compacted = revision;
-        while self.history.front().is_some_and(|(at, _)| *at < revision) {
-            self.history.pop_front();
-        }
+        while self.history.pop_front_if(|(at, _)| *at < revision).is_some() {}
         self.versions.retain(|_, versions| {
             let until = versions.partition_point(|(at, _)| *at <= revision);
             versions.drain(..until.saturating_sub(1));

@@ -13,7 +13,7 @@ use std::io;
 use async_trait::async_trait;
 use metasrv_server::heartbeat::udp_renewal::RenewalSocket;
 use metasrv_tls::dial::Datagrams;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::sync::mpsc;
 
 use super::{Event, MILLI, Net, NetworkOf, State};

@@ -112,8 +112,7 @@ impl Pipe {
     /// Makes the chunks that are due at `now` readable, and returns them for the trace.
     pub fn arrive(&mut self, now: u64, wakers: &mut Vec<Waker>) -> Vec<Vec<u8>> {
         let mut chunks = Vec::new();
-        while self.under_way.front().is_some_and(|(at, _)| *at <= now) {
-            let Some((_, chunk)) = self.under_way.pop_front() else { break };
+        while let Some((_, chunk)) = self.under_way.pop_front_if(|(at, _)| *at <= now) {
             if self.reader_gone {
                 self.unread = self.unread.saturating_sub(chunk.len());
             } else {

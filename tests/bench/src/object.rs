@@ -9,7 +9,7 @@ use datanode_object::object_store::{ObjectMeta, ObjectStoreExt as _};
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use metasrv_proto::admin::{MergeRequest, MigrateRegionRequest, SetBalanceRequest, SplitRequest};
-use rand::RngCore as _;
+use rand::Rng as _;
 use slatedb::Db;
 use tokio::time::sleep;
 

@@ -20,7 +20,7 @@ use metasrv_tests::http::post;
 use metasrv_tests::shard::database::Database;
 use metasrv_tests::sidecar::{Apps, KEYSPACE, Sidecar, late_work, seconds};
 use metasrv_tests::wait::{PATIENCE, now, reach};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::task::JoinSet;

@@ -238,7 +238,7 @@ impl Datanode {
         let response = HeartbeatResponse::decode(message);
         let response = response.map_err(|error| Failure::Wrong(format!("not a response: {error}")))?;
         let is_answer = response.sequence == self.sequence;
-        Ok(Some(self.take(response, self.sent_at)?).filter(|_| is_answer))
+        Ok(is_answer.then_some(self.take(response, self.sent_at)?))
     }
 
     /// The same until it is leased.

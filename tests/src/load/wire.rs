@@ -267,7 +267,7 @@ impl GrpcStream {
                 }
             }
             kind::SETTINGS if flags & ACK == 0 => {
-                for setting in payload.chunks_exact(6) {
+                for setting in payload.as_chunks::<6>().0 {
                     if setting[..2] == INITIAL_WINDOW_SIZE.to_be_bytes() {
                         let window =
                             i64::from(u32::from_be_bytes([setting[2], setting[3], setting[4], setting[5]]));

@@ -181,7 +181,7 @@ impl Scene {
                 conversation.take_turn(turn).await.expect("a bystander is served");
             }
             self.tasks.spawn(async move {
-                for turn in index.. {
+                for turn in index..=usize::MAX {
                     sleep(Duration::from_millis(200 + 3 * index as u64)).await;
                     let result = timeout(ANSWER_TIME, conversation.take_turn(turn)).await;
                     record(&harm, |harm| match result.unwrap_or(Err("no response".to_owned())) {

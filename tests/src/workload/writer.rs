@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{PutRequest, ScanRequest};
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Code;

@@ -1,7 +1,7 @@
 //! Random histories of writes, failovers, splits, merges, undos, compactions and sweeps, compared with a map.
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 use crate::LiveRegions;

@@ -52,7 +52,7 @@ impl Verifier {
     ) -> Result<(), Error> {
         let is_root = trust.private_roots.iter().any(|root| root == certificate);
         let lenient =
-            parse(certificate).ok().filter(|it| is_root || it.tbs_certificate.version == Version::V1);
+            parse(certificate).ok().filter(|it| is_root || it.tbs_certificate().version() == Version::V1);
         let Some(mut subject) = lenient else {
             let parsed = ParsedCertificate::try_from(certificate)?;
             return verify_server_cert_signed_by_trust_anchor(
@@ -85,12 +85,13 @@ impl Verifier {
 
     /// An issuer with name constraints does not count, because they are not checked here.
     fn has_issued(&self, issuer: &Certificate, subject: &Certificate) -> bool {
-        let (Ok(signed), Some(signature)) = (subject.tbs_certificate.to_der(), subject.signature.as_bytes())
+        let (Ok(signed), Some(signature)) =
+            (subject.tbs_certificate().to_der(), subject.signature().as_bytes())
         else {
             return false;
         };
-        issuer.tbs_certificate.subject == subject.tbs_certificate.issuer
-            && matches!(issuer.tbs_certificate.get::<NameConstraints>(), Ok(None))
+        issuer.tbs_certificate().subject() == subject.tbs_certificate().issuer()
+            && matches!(issuer.tbs_certificate().get_extension::<NameConstraints>(), Ok(None))
             && public_key(issuer).is_ok_and(|key| is_signed(&key, self.algorithms.all, &signed, signature))
     }
 }
@@ -100,7 +101,7 @@ fn parse(certificate: &CertificateDer<'_>) -> Result<Certificate, Error> {
 }
 
 fn public_key(certificate: &Certificate) -> Result<SubjectPublicKeyInfoDer<'static>, Error> {
-    let key = certificate.tbs_certificate.subject_public_key_info.to_der();
+    let key = certificate.tbs_certificate().subject_public_key_info().to_der();
     key.map(Into::into).map_err(|_| CertificateError::BadEncoding.into())
 }
 
@@ -122,7 +123,7 @@ fn is_signed(
 }
 
 fn check_validity(certificate: &Certificate, now: UnixTime) -> Result<(), CertificateError> {
-    let validity = certificate.tbs_certificate.validity;
+    let validity = certificate.tbs_certificate().validity();
     match now.as_secs() {
         now if now < validity.not_before.to_unix_duration().as_secs() => Err(CertificateError::NotValidYet),
         now if now > validity.not_after.to_unix_duration().as_secs() => Err(CertificateError::Expired),
@@ -132,10 +133,12 @@ fn check_validity(certificate: &Certificate, now: UnixTime) -> Result<(), Certif
 
 /// Returns whether a certificate may sign with `below` intermediate authorities under it, and has no restriction beyond that.
 fn is_authority(certificate: &Certificate, below: u8) -> bool {
-    let fields = &certificate.tbs_certificate;
-    let mut extensions = fields.extensions.iter().flatten();
-    matches!(fields.get::<BasicConstraints>(), Ok(Some((_, it))) if it.ca && it.path_len_constraint.is_none_or(|max| below <= max))
-        && fields.get::<KeyUsage>().is_ok_and(|usage| usage.is_none_or(|(_, usage)| usage.key_cert_sign()))
+    let fields = certificate.tbs_certificate();
+    let mut extensions = fields.extensions().into_iter().flatten();
+    matches!(fields.get_extension::<BasicConstraints>(), Ok(Some((_, it))) if it.ca && it.path_len_constraint.is_none_or(|max| below <= max))
+        && fields
+            .get_extension::<KeyUsage>()
+            .is_ok_and(|usage| usage.is_none_or(|(_, usage)| usage.key_cert_sign()))
         && extensions.all(|it| {
             [BasicConstraints::OID, KeyUsage::OID].contains(&it.extn_id)
                 || !(it.critical || it.extn_id == ExtendedKeyUsage::OID)
@@ -144,8 +147,8 @@ fn is_authority(certificate: &Certificate, below: u8) -> bool {
 
 /// Returns whether the common name is the host's. It counts only without an alternative name of the host's type.
 fn has_common_name(certificate: &Certificate, host: &ServerName<'_>) -> bool {
-    let fields = &certificate.tbs_certificate;
-    let Ok(alternatives) = fields.get::<SubjectAltName>() else { return false };
+    let fields = certificate.tbs_certificate();
+    let Ok(alternatives) = fields.get_extension::<SubjectAltName>() else { return false };
     let is_dns = matches!(host, ServerName::DnsName(_));
     let is_same_type = |name: &GeneralName| match name {
         GeneralName::DnsName(_) => is_dns,
@@ -155,7 +158,7 @@ fn has_common_name(certificate: &Certificate, host: &ServerName<'_>) -> bool {
     if alternatives.is_some_and(|(_, names)| names.0.iter().any(is_same_type)) {
         return false;
     }
-    let common = fields.subject.0.iter().flat_map(|part| part.0.iter()).find(|part| part.oid == COMMON_NAME);
+    let common = fields.subject().iter().find(|part| part.oid == COMMON_NAME);
     let Some(common) = common.and_then(|part| str::from_utf8(part.value.value()).ok()) else { return false };
     let host = host.to_str();
     let wildcard = common.strip_prefix("*.").zip(host.split_once('.')).filter(|_| is_dns);
@@ -176,8 +179,10 @@ impl ServerCertVerifier for Verifier {
         let Some(trust) = &self.trust else { return Ok(ServerCertVerified::assertion()) };
         self.verify_chain(trust, certificate, intermediates, now)?;
         // Name constraints cover only alternative names.
-        let is_unconstrained =
-            |it| parse(it).is_ok_and(|it| matches!(it.tbs_certificate.get::<NameConstraints>(), Ok(None)));
+        let is_unconstrained = |it| {
+            parse(it)
+                .is_ok_and(|it| matches!(it.tbs_certificate().get_extension::<NameConstraints>(), Ok(None)))
+        };
         let is_common_name = || {
             !trust.private_roots.is_empty()
                 && parse(certificate).is_ok_and(|parsed| has_common_name(&parsed, name))

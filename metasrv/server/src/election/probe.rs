@@ -113,9 +113,7 @@ async fn run_stream(
             biased;
             received = responses.message() => match received {
                 Ok(Some(response)) => {
-                    while under_way.front().is_some_and(|(number, _)| *number < response.sequence) {
-                        under_way.pop_front();
-                    }
+                    while under_way.pop_front_if(|(number, _)| *number < response.sequence).is_some() {}
                     let sent = under_way.pop_front().filter(|(number, _)| *number == response.sequence);
                     if let Some(answer) = sent.and_then(|(_, sent_at)| parse_reply(sent_at, clock.now(), &response)) {
                         answers.send_replace(Some(answer));

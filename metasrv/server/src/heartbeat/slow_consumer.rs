@@ -50,7 +50,7 @@ impl ResponseSlot {
     /// checks.
     fn is_stuck(&self) -> bool {
         let longer = |looks| if looks == 0 { None } else { Some(looks + 1) };
-        let before = self.unread.fetch_update(Ordering::Relaxed, Ordering::Relaxed, longer);
+        let before = self.unread.try_update(Ordering::Relaxed, Ordering::Relaxed, longer);
         before.is_ok_and(|looks| looks == MAX_UNREAD_CHECKS)
     }
 }

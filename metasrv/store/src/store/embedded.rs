@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use metasrv_base::durable;
-use redb::{Database, ReadableDatabase};
+use redb::{Database, ReadableDatabase, ReadableTable as _};
 use tokio::sync::{broadcast, mpsc, watch};
 
 use super::{ListPosition, Outcome, Page, PageVisitor, Record, Store, StoreError, Txn, check_key};
@@ -215,8 +215,7 @@ impl Store for EmbeddedStore {
             {
                 return Ok(Vec::new());
             }
-            let mut range =
-                table.range::<&str>((from, end)).map_err(|error| to_store_error("list", error))?;
+            let mut range = table.range((from, end)).map_err(|error| to_store_error("list", error))?;
             let mut records = Vec::new();
             while records.len() < most {
                 let Some(entry) = (if upwards { range.next() } else { range.next_back() }) else { break };

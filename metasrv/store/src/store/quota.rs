@@ -59,7 +59,7 @@ impl Store for QuotaStore {
         }
         if self
             .interferences
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1))
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1))
             .is_ok()
         {
             self.touch().await?;

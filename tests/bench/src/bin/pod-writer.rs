@@ -74,7 +74,7 @@ impl Frontend {
 
     async fn write(&self, region_id: u64, tally: &watch::Sender<Tally>) {
         let mut last = Instant::now();
-        for number in 0_u64.. {
+        for number in 0..=u64::MAX {
             let put = PutRequest { region_id, key: number.to_be_bytes().into(), value: Vec::new() };
             self.ask(region_id, async |mut datanode| datanode.put(put.clone()).await).await;
             let gap = std::mem::replace(&mut last, Instant::now()).elapsed();

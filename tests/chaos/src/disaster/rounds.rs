@@ -7,7 +7,7 @@ use metasrv_tests::object::ledger::Running;
 use metasrv_tests::object::s3;
 use metasrv_tests::process::Process;
 use metasrv_tests::wait::{PATIENCE, now};
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::time::sleep;
 
 use super::site::Site;

@@ -7,7 +7,7 @@ use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{MergeRequest, MigrateRegionRequest, SplitRequest};
 use metasrv_tests::object::ledger::{Ledger, Running, Verdict};
 use metasrv_tests::wait::{now, reach};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 
 use crate::REASON;

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use metasrv_tests::figures::Figures;
 use metasrv_tests::wait::{PATIENCE, now, reach};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use tokio::time::sleep;
 

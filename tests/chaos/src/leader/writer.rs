@@ -63,7 +63,7 @@ async fn write(mut replicas: Vec<AdminClient<Channel>>, nodes: u64, history: Arc
     let keep = |reason: &str, outcome: Outcome| {
         history.lock().unwrap_or_else(PoisonError::into_inner).insert(reason.to_owned(), outcome);
     };
-    for number in 1u64.. {
+    for number in 1..=u64::MAX {
         let reason = format!("chaos write {number}");
         // Kept before the call: from now on it may happen.
         keep(&reason, Outcome::Unknown);

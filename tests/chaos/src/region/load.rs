@@ -51,9 +51,10 @@ pub async fn slow_everything_down(trial: &mut Trial) -> Result<Measured, String>
     let lost = trial.read_back(&regions).await?;
     let (moved, moved_again) = (moves.len(), moves.values().filter(|moves| too_often(moves)).count());
     let most = moves.values().map(Vec::len).max().unwrap_or(0);
-    let said = Some(format!("{moved} of {} regions moved, one of them {most} times", regions.len()))
-        .filter(|_| moved > 0)
-        .or_else(|| Some("no region moved".to_owned()));
+    let said = Some(match moved {
+        0 => "no region moved".to_owned(),
+        _ => format!("{moved} of {} regions moved, one of them {most} times", regions.len()),
+    });
     Ok(Measured {
         gaps,
         took,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use metasrv_proto::admin::{CordonNodeRequest, DrainNodeRequest, MigrateRegionRequest};
 use metasrv_tests::wait::{now, reach};
 use metasrv_tests::workload::{Routes, busiest, moved};
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::RegionFault;
 use super::period::{Observed, Period, control};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use metasrv_proto::admin::MigrateRegionRequest;
 use metasrv_tests::wait::now;
 use metasrv_tests::workload::{busiest, moved};
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::RegionFault;
 use super::planned::any_move;

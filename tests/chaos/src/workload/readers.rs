@@ -114,7 +114,7 @@ impl Readers {
     pub fn add_session(&mut self, name: String) {
         let (session, log) = (self.client.session(), Arc::clone(&self.log));
         self.tasks.spawn(async move {
-            for number in 1.. {
+            for number in 1..=usize::MAX {
                 tokio::time::sleep(SESSION_PAUSE).await;
                 while session.put_idempotent(&key_of(&name, number)).await.is_err() {
                     tokio::time::sleep(SESSION_PAUSE).await;

@@ -8,7 +8,7 @@ use metasrv_client::Route;
 use metasrv_proto::key::place;
 use metasrv_tests::wait::now;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::task::JoinSet;
 
 use super::client::Client;

@@ -133,7 +133,7 @@ impl KeeperAndLeader {
             });
             lease.regions = granted.collect();
         }
-        let region_lease = Some(lease).filter(|_| !list_regions);
+        let region_lease = (!list_regions).then_some(lease);
         let response =
             HeartbeatResponse { header, region_lease, list_regions, ..HeartbeatResponse::default() };
         self.answers.push_back(response);

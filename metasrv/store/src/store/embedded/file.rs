@@ -1,7 +1,7 @@
 //! The locked file behind the embedded store, and the mapping of redb errors to store errors.
 
 use std::fs::{File, OpenOptions};
-use std::io::{Error as IoError, ErrorKind};
+use std::io::ErrorKind;
 use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
@@ -34,8 +34,7 @@ impl LockedFile {
         let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path);
         let opened = opened.and_then(|file| Ok((file.try_clone()?, file)));
         let (again, file) = opened.map_err(|error| to_store_error("open", redb::Error::Io(error)))?;
-        let backend = FileBackend::new(file).map_err(|error| to_store_error("open", error))?;
-        Ok(LockedFile::from_backend(Box::new(backend), Some(again)))
+        Ok(LockedFile::from_backend(Box::new(FileBackend::new(file)), Some(again)))
     }
 
     /// Wraps a storage backend. Tests use this to inject disk faults.
@@ -65,28 +64,28 @@ impl LockedFile {
 }
 
 impl StorageBackend for LockedFile {
-    fn len(&self) -> Result<u64, IoError> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.0.backend.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), IoError> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.0.backend.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> Result<(), IoError> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.0.backend.set_len(len)
     }
 
-    fn sync_data(&self) -> Result<(), IoError> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.0.backend.sync_data()
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> Result<(), IoError> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.0.backend.write(offset, data)
     }
 
     /// Does nothing. The file is closed and unlocked when the last reference to it is dropped.
-    fn close(&self) -> Result<(), IoError> {
+    fn close(&self) -> Result<(), BackendError> {
         Ok(())
     }
 

@@ -59,7 +59,7 @@ impl Disk {
         let writes = call != Call::Read;
         let counted = |left: usize| left.checked_sub(usize::from(writes));
         if self.after.load(Ordering::SeqCst) > 0 {
-            self.after.fetch_update(Ordering::SeqCst, Ordering::SeqCst, counted).unwrap();
+            self.after.try_update(Ordering::SeqCst, Ordering::SeqCst, counted).unwrap();
             return Ok(());
         }
         match present {
@@ -89,22 +89,22 @@ struct FaultyBackend {
 }
 
 impl StorageBackend for FaultyBackend {
-    fn len(&self) -> Result<u64, IoError> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.inner.len()
     }
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), IoError> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.disk.call(Call::Read)?;
         self.inner.read(offset, out)
     }
-    fn set_len(&self, len: u64) -> Result<(), IoError> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.disk.blocks.lock().retain(|block| *block < len / BLOCK);
         self.inner.set_len(len)
     }
-    fn sync_data(&self) -> Result<(), IoError> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.disk.call(Call::Write)?;
         self.inner.sync_data()
     }
-    fn write(&self, offset: u64, data: &[u8]) -> Result<(), IoError> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let written = offset / BLOCK..(offset + data.len() as u64).div_ceil(BLOCK);
         let grows = written.clone().any(|block| !self.disk.blocks.lock().contains(&block));
         self.disk.call(if grows { Call::Grow } else { Call::Write })?;
@@ -128,7 +128,7 @@ fn open(dir: &Path) -> (Arc<Disk>, Result<EmbeddedStore, StoreError>) {
 fn reopen(dir: &Path, disk: &Arc<Disk>) -> Result<EmbeddedStore, StoreError> {
     let path = dir.join("metadata.redb");
     let file = std::fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path);
-    let inner = FileBackend::new(file.unwrap()).unwrap();
+    let inner = FileBackend::new(file.unwrap());
     EmbeddedStore::from_file(LockedFile::from_backend(
         Box::new(FaultyBackend { inner, disk: Arc::clone(disk) }),
         None,
