@@ -36,6 +36,8 @@ pub const STALL: Duration = Duration::from_secs(1);
 
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 
+const SWEEPS_PER_STALL: usize = STALL.div_duration_f32(SWEEP_INTERVAL) as usize;
+
 /// Pause after a search that has found no client to end.
 const SEARCH_PAUSE: Duration = Duration::from_millis(20);
 
@@ -87,6 +89,8 @@ pub struct Budget {
     next_id: AtomicUsize,
     accounts: Mutex<HashMap<usize, Weak<Account>>>,
     search: Search,
+    /// The times of the latest sweeps, the oldest first.
+    sweeps: Mutex<[Instant; SWEEPS_PER_STALL]>,
     /// The refused requests and the ended clients.
     pub refusals: Refusals,
 }
@@ -96,7 +100,8 @@ impl Budget {
     pub fn start(limit: usize) -> Arc<Budget> {
         let (used, next_id, accounts, search, refusals) = Default::default();
         let [reserve, repeatable] = [limit / 8; 2].map(|bytes| Arc::new(Semaphore::new(bytes)));
-        let budget = Budget { limit, used, reserve, repeatable, next_id, accounts, search, refusals };
+        let sweeps = Mutex::new([Instant::now(); SWEEPS_PER_STALL]);
+        let budget = Budget { limit, used, reserve, repeatable, next_id, accounts, search, sweeps, refusals };
         let budget = Arc::new(budget);
         let weak = Arc::downgrade(&budget);
         tokio::spawn(async move {
@@ -115,6 +120,12 @@ impl Budget {
     /// Returns the number of exchanges whose clients have stalled.
     pub fn stalled(&self) -> usize {
         self.accounts().iter().filter(|account| account.stalled_for().is_some()).count()
+    }
+
+    /// Returns [`STALL`], or longer while the sweeps are late. A process that lacks CPU time is late in reading its
+    /// sockets too, which is not the fault of its clients.
+    fn stall_time(&self) -> Duration {
+        lock(&self.sweeps)[0].elapsed().max(STALL)
     }
 
     fn accounts(&self) -> Vec<Arc<Account>> {
@@ -149,6 +160,11 @@ impl Budget {
     }
 
     fn sweep(&self) {
+        {
+            let mut sweeps = lock(&self.sweeps);
+            sweeps[0] = Instant::now();
+            sweeps.rotate_left(1);
+        }
         self.accounts().iter().for_each(|account| account.sweep());
         self.make_room(0, Priority::Small);
         self.refusals.log();
@@ -194,6 +210,29 @@ mod tests {
         assert_eq!(ended, [true, false, false, false, false, false]);
         drop(clients);
         assert_eq!((budget.used(), budget.accounts().len()), (0, 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_delay_of_this_process_is_no_stall_of_a_regular_client() {
+        for delay in [STALL, STALL * 2, STALL * 60] {
+            for delays in 1..SWEEPS_PER_STALL {
+                let budget = Budget::start(MIB);
+                sleep(STALL).await;
+                let account = Account::for_connection(&budget, true);
+                account.begin(None).record_response(true);
+                let client = account.begin(None);
+                let _chunk = Flow::new(&client, Direction::ToClient, MIB).send(vec![0; SMALL_BYTES].into());
+                let (newcomer, _unread) = unread(&budget);
+                for _ in 0..delays {
+                    tokio::time::advance(delay).await;
+                    tokio::task::yield_now().await;
+                    assert!(newcomer.account.waits_for().is_none(), "the newcomer is ended");
+                    assert!(account.waits_for().is_some(), "{delays} of {delay:?}");
+                }
+                sleep(STALL).await;
+                assert!(account.waits_for().is_none(), "{delays} of {delay:?}");
+            }
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -202,9 +202,15 @@ impl Account {
         since.filter(|_| state.ended.is_none()).map(|since| since.elapsed())
     }
 
-    /// Like [`Account::waits_for`], if that is at least [`STALL`].
+    /// A new connection gets no allowance for this process's delay, so that a crowd is ended as early as possible.
+    fn stall_time(&self) -> Duration {
+        let is_new = lock(&self.connection().state).successes == 0;
+        if is_new { STALL } else { self.budget.stall_time() }
+    }
+
+    /// Like [`Account::waits_for`], if the client has stalled.
     pub fn stalled_for(&self) -> Option<Duration> {
-        self.waits_for().filter(|time| *time >= STALL)
+        self.waits_for().filter(|time| *time >= self.stall_time())
     }
 
     /// Returns the time for which this account has held memory without progress, if it may be ended for that.
@@ -223,7 +229,11 @@ impl Account {
             return (is_stuck && !lock(&self.connection().state).is_peer).then_some(Duration::ZERO);
         }
         let others = [idle_since, self.unread_since(Direction::ToServer)].into_iter().flatten();
-        others.map(|since| since.elapsed()).chain(self.waits_for()).max().filter(|time| *time >= STALL)
+        others
+            .map(|since| since.elapsed())
+            .chain(self.waits_for())
+            .max()
+            .filter(|time| *time >= self.stall_time())
     }
 
     /// Returns how far this account is beyond the time after which it may be ended for a new connection, in percent.
@@ -238,7 +248,7 @@ impl Account {
             let is_idle = self.connection.is_none() && state.exchanges == 0 && state.ended.is_none();
             is_idle.then(|| (state.idle_since.unwrap_or(self.opened_at).elapsed(), patience))
         };
-        let (time, patience) = idle.or_else(|| Some((self.waits_for()?, STALL)))?;
+        let (time, patience) = idle.or_else(|| Some((self.waits_for()?, self.stall_time())))?;
         (time.as_millis() * 100 / patience.as_millis()).checked_sub(100)
     }
 
