@@ -63,7 +63,7 @@ match_this_tree() {
     { with_versions Cargo.lock && with_versions "$here/Cargo.lock" | awk -v RS= -v ORS='\n\n' '/\nchecksum/'; } |
         awk -v RS= -v ORS='\n\n' -F '\n' '!seen[$2 $3]++' >merged.lock
     mv merged.lock Cargo.lock
-    "$cargo" update --quiet --workspace && [ -z "$(checksums | comm -13 - released-checksums)" ]
+    "$cargo" update --quiet --workspace 2>/dev/null && [ -z "$(checksums | comm -13 - released-checksums)" ]
 }
 
 options=$(awk -v RS= -F '"' '/^\[\[package/ && !/\nsource/ { print "--config profile.dev.package." $2 ".debug=false" }' Cargo.lock)
