@@ -286,7 +286,7 @@ pub fn draw(fault: Fault, cast: &Cast<'_>, random: &mut StdRng) -> Plan {
             draft.hang_storage(&node);
             draft.about.push(node);
         }
-        // No datanode counts as disturbed, so I12 fails the run if this fault causes a failover.
+        // No datanode counts as disturbed, so I12 fails the run if a region that is open fails over.
         Fault::StorageHangs => cast.nodes.iter().for_each(|node| draft.hang_storage(node)),
         Fault::LeaderAndNodeKilled => {
             draft.kill(&leader);

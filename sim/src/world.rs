@@ -91,6 +91,8 @@ pub struct World {
     pub processes: Vec<Arc<Process>>,
     /// The true time at which each host's last fault ended or will end, by host name.
     pub disturbed: BTreeMap<String, u64>,
+    /// The true time at which each host's storage last stopped hanging, or `u64::MAX` while it hangs.
+    pub hung_until: BTreeMap<String, u64>,
     /// The time at which `heal` ended the faults, in nanoseconds of true time.
     pub healed_at: u64,
     net: Net,
@@ -128,6 +130,7 @@ impl World {
             desk: Arc::new(Desk::default()),
             processes: Vec::new(),
             disturbed: BTreeMap::new(),
+            hung_until: BTreeMap::new(),
             healed_at: 0,
             net,
             random,
@@ -360,6 +363,7 @@ impl World {
             Action::Slow(from, to, by) => self.net.slow(from, to, nanos(*by)),
             Action::ClosePorts(host, is_closed) => self.net.close_ports(host, *is_closed),
             Action::HangStorage(host, begins) => {
+                self.hung_until.insert(host.clone(), if *begins { u64::MAX } else { self.now });
                 if let Some(Runs::Node(node)) = self.index(host).map(|at| &self.machines[at].runs) {
                     self.storage.hang(*node, *begins);
                 }

@@ -1,13 +1,16 @@
 //! I11 and I12: a region fails over only if its own datanode has had a fault. A fault of the leader, of the
-//! leader's network links, of etcd, or of the storage of all datanodes must cause no failover.
+//! leader's network links, of etcd, or of the storage of all datanodes must cause no failover of an open region.
 //!
-//! For each committed `region_failed_over` event, the check requires one of two reasons:
+//! For each committed `region_failed_over` event, the check requires one of three reasons:
 //!
 //! - A fault affected the region's old datanode within the last 40 s.
 //! - A failing take-over kept the region from opening under the epoch of its old route.
+//! - The region failed to open, and the storage hung within the last 40 s.
 //!
 //! I11 is the special case of a leader that is cut off from all datanodes. That fault counts as the leader's,
 //! so the same check covers it.
+
+use metasrv_core::failover::Unserved;
 
 use super::{Invariant, Moment, events, route_changes};
 
@@ -34,6 +37,12 @@ impl Invariant for NoReason {
                     continue;
                 }
                 let host = format!("d{}", event.from_node_id);
+                let hung = moment.world.hung_until.get(&host);
+                if hung.is_some_and(|until| until.saturating_add(LATELY) >= moment.world.now)
+                    && event.why.starts_with(&Unserved::NotOpened.to_string())
+                {
+                    continue;
+                }
                 let disturbed = moment.world.disturbed.get(&host).copied();
                 if disturbed.is_none_or(|until| until + LATELY < moment.world.now) {
                     return Err(format!(
