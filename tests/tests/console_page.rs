@@ -13,7 +13,6 @@ use metasrv_tests::metactl::on;
 use metasrv_tests::node::{FakeNode, Identity};
 use metasrv_tests::ports::free_port;
 use metasrv_tests::process::Process;
-use metasrv_tests::upgrade::newer::beside_older;
 use metasrv_tests::wait::{eventually, now};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -369,9 +368,6 @@ async fn more_readers_than_streams_stay_current_and_disturb_nobody() {
 /// any. Method: a keyspace of 12 regions on three datanodes gets one follower for each region.
 #[tokio::test(flavor = "multi_thread")]
 async fn followers_are_shown_with_their_state_and_lag() {
-    if beside_older("the tools show followers") {
-        return;
-    }
     let browser = Browser::start().await;
     let (cluster, standby) = start(2).await;
     browser.open(&url(&cluster, standby)).await;
@@ -453,9 +449,6 @@ async fn killing_the_leader_of_the_playground_loses_no_write() {
 /// Method: failovers are paused, and one of two datanodes is killed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keyspace_is_a_strip_that_marks_regions_without_a_writer() {
-    if beside_older("a keyspace is a strip") {
-        return;
-    }
     let (browser, mut cluster) =
         tokio::join!(Browser::start(), Cluster::builder().etcd(0).datanodes(2).start());
     cluster.connected(&[1, 2]).await;
@@ -512,9 +505,6 @@ async fn a_keyspace_is_a_strip_that_marks_regions_without_a_writer() {
 /// Goal: the page offers the override of the brake only with its condition. Method: two of three datanodes hang.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_override_of_the_brake_comes_with_its_condition() {
-    if beside_older("a cure has a condition") {
-        return;
-    }
     let (browser, (mut cluster, _)) = tokio::join!(Browser::start(), start(1));
     let (_console, link) = metactl_console(&cluster).await;
     browser.open(&link).await;

@@ -4,7 +4,6 @@ use metasrv_tests::browser::{Browser, ENTER, PROXY_HOST};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::console::{LONG, metactl_console};
 use metasrv_tests::nginx::Nginx;
-use metasrv_tests::upgrade::newer::beside_older;
 use metasrv_tests::wait::eventually;
 use serde_json::json;
 
@@ -42,9 +41,6 @@ async fn add_region(cluster: &Cluster, regions: &mut u32) -> String {
 /// Method: one nginx with several locations, reached by a host name that no console knows.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_console_works_behind_a_plain_proxy_pass() {
-    if beside_older("the console works behind a proxy") {
-        return;
-    }
     let (browser, mut cluster) = tokio::join!(Browser::start(), small_cluster());
     let (_console, link) = metactl_console(&cluster).await;
     let (operated, key) = link.split_once('#').unwrap();
@@ -105,9 +101,6 @@ async fn the_console_works_behind_a_plain_proxy_pass() {
 /// cannot share polls. Method: a plain HTTP host name, where browsers offer no Web Locks.
 #[tokio::test(flavor = "multi_thread")]
 async fn ten_tabs_share_one_stream() {
-    if beside_older("tabs share a stream") {
-        return;
-    }
     let (browser, cluster) = tokio::join!(Browser::start(), small_cluster());
     let location = format!("location / {{ proxy_pass http://{}; }}", cluster.replicas[0].http_addr());
     let nginx = Nginx::start("", &location).await;

@@ -8,7 +8,6 @@ use metasrv_tests::cluster::{Builder, Cluster};
 use metasrv_tests::ports::free_port;
 use metasrv_tests::process::Process;
 use metasrv_tests::replica::channel;
-use metasrv_tests::upgrade::newer::beside_older;
 use metasrv_tests::wait::eventually;
 use rustix::process::Signal;
 use tonic::transport::Channel;
@@ -175,9 +174,6 @@ async fn a_datanode_told_to_end_ends_in_good_order() {
 /// regions again when it comes back. Method: SIGTERM to one of two datanodes, the history, a value in each region.
 #[tokio::test(flavor = "multi_thread")]
 async fn regions_move_to_another_datanode_before_theirs_ends() {
-    if beside_older("a datanode hands its regions over before it ends") {
-        return;
-    }
     let mut cluster = start(Cluster::builder().timing("10s", "120s", "1s"), 2).await;
     let regions = cluster.create_regions(4, Some(1)).await;
     let (first, second) = (cluster.datanode(1).addr(), cluster.datanode(2).addr());
@@ -232,9 +228,6 @@ async fn a_datanode_refuses_another_installation() {
 /// place, and goes on.
 #[tokio::test(flavor = "multi_thread")]
 async fn of_two_datanodes_with_one_id_one_ends() {
-    if beside_older("of two datanodes with one id, the one that serves goes on") {
-        return;
-    }
     let mut cluster = cluster(1, 1).await;
     let region = cluster.create_regions(1, None).await[0].region_id;
     let first = cluster.datanode(1).addr();

@@ -199,9 +199,6 @@ async fn leadership_is_transferred_to_the_replica_that_is_named() {
 /// other, the leader's heartbeats are delayed more and more.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_is_overloaded_alone_hands_over() {
-    if metasrv_tests::upgrade::newer::beside_older("replicas compare their lags") {
-        return;
-    }
     let cluster =
         Cluster::builder().replicas(2).timing("60s", "10s", "200ms").fault_injection().start().await;
     let leader = cluster.leader().await;

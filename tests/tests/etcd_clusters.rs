@@ -10,7 +10,6 @@ use metasrv_tests::etcd::Etcd;
 use metasrv_tests::machine;
 use metasrv_tests::metactl;
 use metasrv_tests::replica::Replica;
-use metasrv_tests::upgrade::newer::beside_older;
 use metasrv_tests::wait::eventually;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -62,9 +61,6 @@ fn put() -> Txn {
 /// `metactl` list an empty etcd too.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_cluster_with_the_installation_is_used() {
-    if beside_older("older replicas do not compare cluster ids") {
-        return;
-    }
     let mut cluster = Cluster::steady().start().await;
     let directory = cluster.directory().to_owned();
     let other = separate_etcd(&directory, "other").await;
@@ -97,9 +93,6 @@ async fn only_the_cluster_with_the_installation_is_used() {
 /// Goal: if the right cluster cannot be told, none is used. Method: two empty clusters, listed in both orders.
 #[tokio::test(flavor = "multi_thread")]
 async fn neither_of_two_empty_clusters_is_used() {
-    if beside_older("older replicas do not compare cluster ids") {
-        return;
-    }
     let place = machine::disks().unwrap();
     let (one, other) = tokio::join!(separate_etcd(place.path(), "one"), separate_etcd(place.path(), "other"));
     let replicas = [

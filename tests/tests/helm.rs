@@ -9,7 +9,7 @@ use metasrv_tests::manifests::tools::{output, overlay, parse, top, validate};
 use metasrv_tests::skip;
 use serde_json::{Value, json};
 
-const PRODUCTION: &str = "datanodes.enabled=false,separateMachines=true,image.repository=registry.example/metasrv,image.tag=0.1.4,\
+const PRODUCTION: &str = "datanodes.enabled=false,separateMachines=true,image.repository=registry.example/metasrv,image.tag=0.2.0,\
     resources.requests.memory=1Gi,resources.limits.memory=2Gi,\
     etcd.endpoints={http://etcd-0.example:2379,http://etcd-1.example:2379,http://etcd-2.example:2379} --set-string resources.requests.cpu=1";
 

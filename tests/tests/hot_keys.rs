@@ -9,7 +9,6 @@ use metasrv_proto::admin::{GetRequest, ListHotRegionsRequest, PutRequest};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::metactl;
 use metasrv_tests::replica::channel;
-use metasrv_tests::upgrade::newer::beside_older;
 use metasrv_tests::wait::eventually;
 use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};
@@ -66,9 +65,6 @@ async fn wait_for_text(cluster: &Cluster, line: &str, parts: &[&str]) {
 /// one key of a hash keyspace is only read, and nobody requests a split.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_that_is_only_read_is_named_until_its_load_stops() {
-    if beside_older("datanodes report hot keys") {
-        return;
-    }
     let cluster = start(2).await;
     metactl::on(&cluster, "keyspace create orders --hash --regions 4 --wait -o json").await.json();
     let client = MetaClient::frontend(cluster.addrs()).unwrap();
@@ -124,9 +120,6 @@ async fn a_key_that_is_only_read_is_named_until_its_load_stops() {
 /// of two datanodes is killed.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_ranges_without_a_writer_are_listed() {
-    if beside_older("regions are listed with their ranges") {
-        return;
-    }
     let mut cluster = start(2).await;
     metactl::on(&cluster, "keyspace create orders --range --at g --at n --at t --wait -o json").await.json();
     let healthy = metactl::on(&cluster, "region list --no-writer").await;
@@ -176,9 +169,6 @@ async fn forward(listener: TcpListener, target: String) {
 /// datanode 3 advertises the port of a TCP proxy, and both it and datanode 2 are killed and restarted.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_proxy_in_front_of_a_datanode_is_reported_after_its_first_exit() {
-    if beside_older("the port probe is reported") {
-        return;
-    }
     let mut cluster = start(3).await;
     let wait_for_probe = async |cluster: &Cluster, node: u64, expected: &str| {
         wait_for_json(cluster, &format!("node show {node}"), |shown| shown["port_probe"] == expected).await

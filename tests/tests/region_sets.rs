@@ -14,7 +14,6 @@ use metasrv_store::store::{Change, Store as _, Txn};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::node::{FakeNode, Identity};
 use metasrv_tests::space;
-use metasrv_tests::upgrade::newer::beside_older;
 use metasrv_tests::wait::eventually;
 use prost::Message as _;
 
@@ -168,9 +167,6 @@ async fn a_datanode_and_its_leader_never_need_the_list_again() {
 /// new leader receives. The second change of leader comes after a route was raised behind the datanode's back.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_leader_gets_a_list_only_if_the_digest_differs() {
-    if beside_older("a handshake carries only the digest") {
-        return;
-    }
     let mut cluster = Cluster::steady().replicas(2).datanodes(1).start().await;
     cluster.connected(&[1]).await;
     let region = RegionId(cluster.create_regions(20, Some(1)).await[0].region_id);

@@ -20,7 +20,6 @@ use metasrv_tests::metactl;
 use metasrv_tests::node::{FakeNode, Identity};
 use metasrv_tests::proxy::Proxy;
 use metasrv_tests::replica::{Replica, channel};
-use metasrv_tests::upgrade::newer::beside_older;
 use metasrv_tests::wait::{eventually, within};
 use metasrv_tests::workload::route_watch::RouteWatch;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -309,9 +308,6 @@ async fn serves_orders(addr: String, stale: bool) {
 /// in every way; a replica that is restarted has no routes.
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_serve_their_last_routes_while_etcd_is_down() {
-    if beside_older("older replicas refuse without etcd") {
-        return;
-    }
     let mut cluster = Cluster::builder().replicas(2).datanodes(1).timing("5s", "3s", "200ms").start().await;
     cluster.connected(&[1]).await;
     succeeds(&cluster, "fencing on").await;
@@ -349,9 +345,6 @@ async fn replicas_serve_their_last_routes_while_etcd_is_down() {
 /// is cut; then a region is split.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_current_replica_is_preferred_to_a_stale_one() {
-    if beside_older("older replicas refuse without etcd") {
-        return;
-    }
     let cluster = Cluster::builder().datanodes(1).timing("10s", "3s", "200ms").start().await;
     cluster.connected(&[1]).await;
     succeeds(&cluster, "keyspace create orders --range --at m --wait").await;
@@ -375,9 +368,6 @@ async fn a_current_replica_is_preferred_to_a_stale_one() {
 /// Goal: a router follows the name of its keyspace. Method: a keyspace of ranges is dropped, and created again with hashes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_router_finds_a_keyspace_that_was_created_again() {
-    if beside_older("keyspaces need newer programs") {
-        return;
-    }
     let cluster = Cluster::builder().etcd(0).datanodes(1).timing("5s", "3s", "200ms").start().await;
     cluster.connected(&[1]).await;
     succeeds(&cluster, "keyspace create orders --range --wait").await;

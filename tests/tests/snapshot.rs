@@ -10,7 +10,6 @@ use std::time::Duration;
 use metasrv_proto::admin::Region;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::metactl::{self, Run, fields, sorted};
-use metasrv_tests::upgrade::newer::beside_older;
 use metasrv_tests::wait::eventually;
 use metasrv_tests::workload::book::Book;
 use metasrv_tests::workload::intervals::Intervals;
@@ -254,9 +253,6 @@ async fn an_embedded_store_is_saved_and_restored_elsewhere() {
 /// Goal: a restore and its dry run name the keyspaces that changed after the snapshot. Method: five keyspaces, of which one stays as it is.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_names_the_keyspaces_that_changed() {
-    if beside_older("keyspaces need newer programs") {
-        return;
-    }
     let mut cluster = Cluster::builder().datanodes(1).timing("2s", "2s", "200ms").start().await;
     cluster.connected(&[1]).await;
     let keyspace = async |line: &str| {

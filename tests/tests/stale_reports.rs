@@ -7,7 +7,6 @@ use metasrv_proto::admin::ListMembersRequest;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::metactl::{Run, bare, on};
 use metasrv_tests::replica::Replica;
-use metasrv_tests::upgrade::newer::beside_older;
 use metasrv_tests::wait::eventually;
 
 const LONG: Duration = Duration::from_secs(40);
@@ -31,9 +30,6 @@ async fn prints(addr: &str, line: &str, code: i32, parts: &[&str]) -> Run {
 /// Goal: no tool names a leader while etcd is paused. Method: every report about the leader, on every replica.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_report_names_a_leader_while_etcd_is_paused() {
-    if beside_older("older replicas repeat the last leader that they saw") {
-        return;
-    }
     let cluster = start(2, 0).await;
     cluster.etcd.as_ref().unwrap().pause_member(0);
     for replica in &cluster.replicas {
@@ -70,9 +66,6 @@ async fn no_report_names_a_leader_while_etcd_is_paused() {
 /// then the leader are killed; one returns, and a replica with a new name replaces the other.
 #[tokio::test(flavor = "multi_thread")]
 async fn doctor_finds_missing_replicas_through_one_address() {
-    if beside_older("older replicas forget a replica that leaves the election") {
-        return;
-    }
     let mut cluster = start(3, 0).await;
     let leader = cluster.leader().await.replica;
     let (standby, survivor) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -98,9 +91,6 @@ async fn doctor_finds_missing_replicas_through_one_address() {
 /// Goal: an emptied etcd is one fault, and its cures are last. Method: the printed command restores a snapshot.
 #[tokio::test(flavor = "multi_thread")]
 async fn doctor_reduces_an_emptied_etcd_to_one_fault_and_its_cure() {
-    if beside_older("an older doctor lists each consequence as a fault") {
-        return;
-    }
     let mut cluster = start(2, 1).await;
     cluster.connected(&[1]).await;
     cluster.create_regions(2, None).await;
@@ -143,9 +133,6 @@ async fn doctor_reduces_an_emptied_etcd_to_one_fault_and_its_cure() {
 /// Goal: fencing mode and the commit are shown. Method: status, `doctor` and `member list` of an embedded replica.
 #[tokio::test(flavor = "multi_thread")]
 async fn fencing_mode_and_the_commit_are_reported() {
-    if beside_older("older replicas report neither fencing mode nor their commit") {
-        return;
-    }
     let cluster = Cluster::builder().etcd(0).datanodes(1).start().await;
     cluster.connected(&[1]).await;
     let (replica, addr) = (&cluster.replicas[0], &cluster.addrs()[0]);
@@ -167,9 +154,6 @@ async fn fencing_mode_and_the_commit_are_reported() {
 /// Goal: a wrong address gets its cause and a cure. Method: the other ports of a cluster, and a dead replica's port.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_address_is_explained() {
-    if beside_older("an older metactl prints raw transport errors") {
-        return;
-    }
     let mut cluster = start(2, 0).await;
     cluster.replicas[1].kill();
     let mistakes = [

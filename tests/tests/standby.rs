@@ -8,7 +8,6 @@ use metasrv_tests::cluster::Cluster;
 use metasrv_tests::datanode::Datanode;
 use metasrv_tests::fleet::Fleet;
 use metasrv_tests::metactl;
-use metasrv_tests::upgrade::newer::beside_older;
 use metasrv_tests::wait::{eventually, throughout};
 use rustix::process::Signal;
 
@@ -63,9 +62,6 @@ async fn of_two_replicas_neither_deposes_the_other_before_its_ttl_is_over() {
 /// Goal: a datanode whose configured replicas are gone survives an outage of the others. Method: it is told of one replica only.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_datanode_returns_to_replicas_that_it_has_only_learned() {
-    if beside_older("clients learn the replicas") {
-        return;
-    }
     let mut cluster = Cluster::builder().replicas(3).timing("2s", "2s", "200ms").start().await;
     let (first, mut datanode) = (cluster.leader().await, Datanode::new(1, Programs::default()));
     datanode.start(&[cluster.replicas[first.replica].addr()], &[], cluster.directory());
@@ -87,9 +83,6 @@ async fn a_datanode_returns_to_replicas_that_it_has_only_learned() {
 /// replica without the leader's verdict would report `settling`. The leader is killed first, and then etcd.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_loss_of_the_leader_does_not_improve_the_verdict() {
-    if beside_older("standbys keep the leader's verdict") {
-        return;
-    }
     let mut cluster = Cluster::builder().replicas(3).datanodes(1).timing("2s", "300s", "200ms").start().await;
     cluster.connected(&[1]).await;
     cluster.create_regions(2, None).await;

@@ -11,7 +11,6 @@ use metasrv_store::schema::record;
 use metasrv_store::store::{Change, MAX_CHANGES, Store as _, Txn};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::node::{FakeNode, Identity};
-use metasrv_tests::upgrade::newer::beside_older;
 use metasrv_tests::wait::eventually;
 use tonic::Code;
 
@@ -31,9 +30,6 @@ fn question(node: &FakeNode, term: u64) -> AskLeaderRequest {
 /// again and again; with two replicas, and with one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_hears_of_a_higher_term_leads_above_it() {
-    if beside_older("a question for the leader ends no term") {
-        return;
-    }
     for replicas in [2, 1] {
         let cluster = Cluster::builder().replicas(replicas).timing("2s", "2s", "200ms").start().await;
         let first = cluster.leader().await;
@@ -158,9 +154,6 @@ async fn an_embedded_replica_leads_above_it_after_a_start() {
 /// Method: records of terms in a store that a replica then begins with. `TERMS=300000` shows what so many cost.
 #[tokio::test(flavor = "multi_thread")]
 async fn records_of_many_terms_hold_no_takeover_up_and_go() {
-    if beside_older("a settled term deletes the records of earlier ones") {
-        return;
-    }
     let terms: u64 = std::env::var("TERMS").map_or(5_000, |terms| terms.parse().unwrap());
     let mut cluster = Cluster::builder().timing("2s", "2s", "200ms").start().await;
     let lead_again = async |cluster: &mut Cluster, after: u64| {

@@ -12,7 +12,6 @@ pub mod keep;
 pub mod keyspaces;
 pub mod load;
 pub mod mixed;
-pub mod newer;
 pub mod ranges;
 pub mod rolling;
 pub mod run;

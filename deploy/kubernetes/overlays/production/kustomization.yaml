@@ -11,7 +11,7 @@ configMapGenerator:
     literals:
       - endpoints=http://etcd-0.example:2379,http://etcd-1.example:2379,http://etcd-2.example:2379
 images:
-  - {name: metasrv, newName: registry.example/metasrv, newTag: 0.1.4}
+  - {name: metasrv, newName: registry.example/metasrv, newTag: 0.2.0}
 components:
   - ../../components/separate-machines
 patches:

@@ -1,0 +1,1 @@
+//! The commands that write files, directories or etcd leave what is not their own unchanged.

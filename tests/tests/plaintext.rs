@@ -1,0 +1,1 @@
+//! Without TLS, nothing listens beyond loopback unless `allow-plaintext` is set.
