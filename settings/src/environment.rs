@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 
+use crate::path::expand_home;
 use crate::program::Program;
 use crate::source::Problem;
-use crate::text::{clean, without_comment};
+use crate::text::{clean, is_blank, without_comment};
 
 /// Largest edit distance at which an unknown variable counts as a misspelling of a known one.
 const MAX_EDIT_DISTANCE: usize = 2;
@@ -22,7 +23,7 @@ const MIN_SIMILARITY: f64 = 0.9;
 #[derive(Clone, Default, Debug)]
 pub struct Environment {
     values: BTreeMap<String, String>,
-    /// Known variables whose value is not valid UTF-8.
+    /// Known variables whose value is ambiguous, or is not valid UTF-8.
     pub unreadable: Vec<Problem>,
     /// Ignored variables whose name is within two edits of a known one.
     pub misspelt: Vec<Problem>,
@@ -46,12 +47,16 @@ impl Environment {
             let Some(name) = name.to_str() else { continue };
             let subject = format!("environment variable {name}");
             if is_known(name) {
-                match value.to_str().map(variable_value) {
-                    Some("") => {}
-                    Some(text) => {
+                let setting = program.settings.iter().find(|setting| program.variable(setting.name) == name);
+                // The variables that are no settings name files.
+                let placeholder = setting.map_or("FILE", |setting| setting.value);
+                let text = value.to_str().ok_or("is not valid UTF-8");
+                match text.and_then(|text| variable_value(text, placeholder)) {
+                    Ok("") => {}
+                    Ok(text) => {
                         found.values.insert(name.to_owned(), text.to_owned());
                     }
-                    None => found.unreadable.push(Problem { subject, rule: "is not valid UTF-8".to_owned() }),
+                    Err(rule) => found.unreadable.push(Problem { subject, rule: rule.to_owned() }),
                 }
                 continue;
             }
@@ -92,10 +97,54 @@ impl Environment {
     }
 }
 
-/// Returns a variable's value without quotes and a trailing comment. The path of an existing file keeps its
-/// comment, because released versions created directories with such names.
-fn variable_value(text: &str) -> &str {
-    if Path::new(clean(text)).exists() { clean(text) } else { clean(without_comment(text)) }
+/// Returns a variable's value without quotes and a trailing comment. `placeholder` is that of its setting.
+///
+/// # Errors
+/// The `#` could also be a part of the value. The message omits the value, which may hold a password.
+fn variable_value<'a>(text: &'a str, placeholder: &str) -> Result<&'a str, &'static str> {
+    let before = without_comment(text);
+    let (whole, value) = (clean(text), clean(before));
+    let Some(comment) = text.get(before.len()..).and_then(|rest| rest.strip_prefix('#')) else {
+        return Ok(whole);
+    };
+    let is_quoted = value != before.trim_matches(is_blank);
+    // Nobody who writes `disk #2` means a comment.
+    let looks_like_comment = comment.chars().next().is_none_or(is_blank);
+    let exists = |text: &str| Path::new(&expand_home(text.strip_prefix("file://").unwrap_or(text))).exists();
+    if matches!(placeholder, "DIR" | "FILE") || value.starts_with("file://") {
+        if exists(whole) {
+            Ok(whole)
+        } else if is_quoted || looks_like_comment && (value.is_empty() || exists(value)) {
+            Ok(value)
+        } else {
+            Err(
+                "has a ` #` that may start a comment, or belong to the path. Remove the comment, or create the \
+                 path first, or pass it as a flag",
+            )
+        }
+    } else if is_quoted
+        || !is_free_text(placeholder)
+        || looks_like_comment && !splits_credentials(value, comment)
+    {
+        Ok(value)
+    } else {
+        Err(
+            "has a ` #` that may start a comment, or belong to the value. Remove the comment, or pass the value as \
+             a flag. In a URL, write `%20%23`",
+        )
+    }
+}
+
+/// Returns whether a setting's values can contain ` #`, unlike numbers, addresses and fixed words.
+fn is_free_text(placeholder: &str) -> bool {
+    matches!(placeholder, "NAME" | "USER" | "URL" | "PATH" | "/PREFIX")
+}
+
+/// Returns whether cutting `comment` off `value` would cut a password: that of a URL, or a quoted one in a
+/// connection string.
+fn splits_credentials(value: &str, comment: &str) -> bool {
+    let in_url = value.contains("://") && !value.contains('@') && comment.contains('@');
+    in_url || value.contains('=') && value.matches('\'').count() % 2 == 1
 }
 
 /// Returns whether Kubernetes or Docker injected a variable for a service whose name starts with the
@@ -125,6 +174,9 @@ mod tests {
         settings: &[
             setting("region-lease", "DURATION", Some("5s"), ""),
             setting("grpc-addr", "IP:PORT", None, ""),
+            setting("embedded", "DIR", None, ""),
+            setting("store", "URL", None, ""),
+            setting("name", "NAME", None, ""),
         ],
         others: &["METASRV_CONFIG"],
     };
@@ -143,6 +195,49 @@ mod tests {
         assert_eq!(found.get("METASRV_REGION_LEASE"), Some("9s"));
         assert_eq!(found.get("METASRV_GRPC_ADDR"), None);
         assert_eq!(found.get("METASRV_CONFIG"), Some("a.toml"));
+    }
+
+    /// Returns the value of one variable, or `None` if the variable is refused.
+    fn value_of(name: &str, text: &str) -> Option<String> {
+        let found = read(&[(name, text)]);
+        assert_eq!(found.get(name).is_none(), found.unreadable.len() == 1, "{found:?}");
+        found.get(name).map(str::to_owned)
+    }
+
+    /// Tries each kind of path with each form of comment, before and after either reading of it exists.
+    #[test]
+    fn a_path_is_cut_only_at_a_certain_comment() {
+        let kinds = [("METASRV_EMBEDDED", ""), ("METASRV_CONFIG", ""), ("METASRV_STORE", "file://")];
+        for (name, scheme) in kinds {
+            for (tail, is_comment) in [(" #2", false), ("\t#old", false), (" # data", true), (" #", true)] {
+                let parent = tempfile::tempdir().unwrap();
+                let disk = parent.path().join("disk").display().to_string();
+                let (short, whole) = (format!("{scheme}{disk}"), format!("{scheme}{disk}{tail}"));
+                assert_eq!(value_of(name, &whole), None, "{whole}");
+                assert_eq!(value_of(name, &format!("\"{whole}\"")), Some(whole.clone()));
+                assert_eq!(value_of(name, &format!("\"{short}\"{tail}")), Some(short.clone()));
+                std::fs::create_dir(&disk).unwrap();
+                assert_eq!(value_of(name, &whole), is_comment.then_some(short), "{whole}");
+                std::fs::create_dir(format!("{disk}{tail}")).unwrap();
+                assert_eq!(value_of(name, &whole), Some(whole));
+            }
+        }
+    }
+
+    #[test]
+    fn other_text_is_cut_only_at_a_certain_comment() {
+        for (name, text, value) in [
+            ("METASRV_REGION_LEASE", "9s #longer", Some("9s")),
+            ("METASRV_NAME", "rack # the first", Some("rack")),
+            ("METASRV_NAME", "rack#2", Some("rack#2")),
+            ("METASRV_NAME", "rack #2", None),
+            ("METASRV_STORE", "s3://shop/disk #2", None),
+            ("METASRV_STORE", "postgres://ada:pw@db # ask ops@example", Some("postgres://ada:pw@db")),
+            ("METASRV_STORE", "postgres://ada:made # up@db", None),
+            ("METASRV_STORE", "host=db password='made # up'", None),
+        ] {
+            assert_eq!(value_of(name, text).as_deref(), value, "{text}");
+        }
     }
 
     /// Checks that unknown variables set by a user are reported, while those that Kubernetes injects for the
