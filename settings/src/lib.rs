@@ -9,6 +9,7 @@ pub mod build;
 #[doc(hidden)]
 pub mod bundle;
 mod environment;
+pub mod escape;
 mod log_filter;
 mod moved_modules;
 pub mod path;
