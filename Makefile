@@ -20,7 +20,8 @@ QUICK_TARGETS ?= $(shell sh tools/run-tests.sh --targets)
 RELEASE := $(CARGO) build --release $(addprefix -p ,metasrv datanode-reference accounts metasrv-bench metasrv-chaos) \
 	--bin metasrv --bin metactl --bin datanode
 
-# With PROFILE=debug, `make chaos` and `make test-compose` use the build of the tests. Their counts then hold, but their times do not.
+# With PROFILE=debug, `make chaos`, `make test-compose` and `make test-kubernetes` use the build of the tests.
+# Their counts then hold, but their times do not.
 PROFILE ?= release
 PROGRAMS = $(if $(filter debug,$(PROFILE)),$(CARGO) programs,$(if $(filter release,$(PROFILE)),$(RELEASE),$(error PROFILE is debug or release)))
 
@@ -36,7 +37,7 @@ SKIP := sh tools/skip.sh
 include tools/proof.mk tools/upgrade.mk
 
 .PHONY: help build run check reference docs package crates dashboard-picture bench scale chaos mutants coverage \
-	test test-gate test-all test-deep quick-tests build-gate check-tiers contract-tests cluster-tests gate-clusters \
+	test test-gate test-all test-deep quick-tests build-gate check-tiers check-snippets contract-tests cluster-tests gate-clusters \
 	deep-system build-system heavy-tests system-clusters deployment-tests sampled-interruptions simulations doc-tests deep-tools tools-tests \
 	test-manual test-sql-recipes test-install test-machines test-current-etcd test-export test-small-datanode test-compose test-kubernetes test-package \
 	lint lint-format lint-clippy lint-features lint-python lint-page lint-examples lint-workflows fmt fmt-page \
@@ -60,11 +61,11 @@ help:
 	@echo '  make test-manual        run the commands of the README and the tutorials, and check the links of the site'
 	@echo '  make test-sql-recipes   run the SQL of docs/build/fencing.md on a disposable PostgreSQL server'
 	@echo '  make test-install       install the last commit from a git URL, as the README says (root, apt-get)'
-	@echo '  make test-machines      follow the how-to pages in containers, and upgrade a cluster of 0d3ef40 (root, Docker)'
+	@echo '  make test-machines      follow the how-to pages in containers (root, Docker)'
 	@echo '  make test-compose       run deploy/compose and the examples in containers (Docker); ARGS="--tool docker-compose"'
 	@echo '  make test-kubernetes    run the overlays and the chart on real clusters (root, Docker); ARGS=dev runs one case'
 	@echo '  make test-package       run the package, the archive and the static programs in containers'
-	@echo '  make test-upgrade       run this build beside each released commit, and a rolling upgrade; BASE=COMMIT picks one'
+	@echo '  make test-upgrade       check the names and examples of the last release, and upgrade a cluster from it'
 	@echo '  make test-current-etcd  run the election, failover and etcd tests on a current etcd release'
 	@echo '  make test-export        test the export of traces, which is behind a Cargo feature'
 	@echo 'Lint and generate'
@@ -113,7 +114,7 @@ test-all:
 test-gate: export QUICK_TARGETS = --workspace
 test-gate:
 	@$(PARTS) lint-format build-gate lint-python lint-page lint-examples lint-workflows lint-clippy \
-		check-tiers test contract-tests cluster-tests doc-tests
+		check-tiers check-snippets test contract-tests cluster-tests doc-tests
 
 SUITES := system proof upgrade tools
 test-deep:
@@ -139,6 +140,10 @@ build-system: etcd
 
 check-tiers:
 	@if $(CARGO) nextest --version >/dev/null 2>&1; then python3 tools/check-tiers.py; else $(SKIP) $@ 'it needs cargo-nextest'; fi
+
+# Checks that the Rust blocks of the manual are quoted from code that compiles.
+check-snippets:
+	@python3 tests/manual/snippets.py
 
 contract-tests:
 	@$(TESTS) contracts --workspace
@@ -179,11 +184,10 @@ tools-tests: etcd postgres chromium nginx s3
 	@$(STAGE) build $(CARGO) build $(EVERYTHING)
 	@$(STAGE) tests env $(TESTS) tools --workspace
 
-# Checks the site's links and the manual's Rust blocks, and runs the commands of the README and the tutorials.
+# Checks the site's links, and runs the commands of the README and the tutorials.
 test-manual: export METASRV_BIN_DIR := $(TARGET)/debug
 test-manual: etcd postgres curl docs applications
 	$(CARGO) build $(EVERYTHING)
-	python3 tests/manual/snippets.py
 	PATH="$$PATH:$(TARGET)/applications/bin" python3 tests/manual/tutorials.py
 
 # Runs the SQL of docs/build/fencing.md on a disposable PostgreSQL server.
@@ -198,14 +202,11 @@ test-install:
 HAS_DOCKER := docker info >/dev/null 2>&1
 HAS_S3 := [ -x $(TARGET)/s3/bin/minio ]
 
-# `pages` follows docs/deploy/machines.md and the other how-to pages in containers. `old-manual` installs a cluster by the manual of
-# 0d3ef40, and upgrades it.
+# Follows docs/deploy/machines.md and the other how-to pages in containers.
 test-machines: export METASRV_BIN_DIR := $(TARGET)/debug
 test-machines: etcd s3
 	@if [ "$$(id -u)" = 0 ] && $(HAS_DOCKER) && $(HAS_S3); then set -e; $(CARGO) programs --bin accounts; \
-		python3 tests/manual/machines.py pages $(ARGS); \
-		sh tools/build-base.sh 0d3ef40 $(UPGRADE)/0d3ef40 $(UPGRADE)/build; \
-		python3 tests/manual/machines.py old-manual $(ARGS); \
+		python3 tests/manual/machines.py $(ARGS); \
 	else $(SKIP) $@ 'it needs root, a Docker engine and an S3 server (make s3)'; fi
 
 # Rewrites the generated sections of the reference pages.
@@ -318,10 +319,10 @@ test-compose: s3 postgres curl
 # Needs root, Docker, and micromamba or conda. Programs and images stay in target/kubernetes.
 test-kubernetes: etcd helm s3
 	@sh tools/install-conda.sh $(TARGET)/kubernetes/programs $(foreach part,server node client,kubernetes-$(part)=1.34.3) coredns=1.8.4 cni-plugins=1.3.0
-	$(RELEASE) --bin pod-writer
-	$(CARGO) build -p embed
-	tests/kubernetes/images.sh $(TARGET)
-	PATH="$(TARGET)/release:$(TARGET)/helm/bin:$(TARGET)/s3/bin:$$PATH" tests/kubernetes/run.py $(TARGET) $(ARGS)
+	$(PROGRAMS) --bin pod-writer
+	$(CARGO) programs --bin embed
+	tests/kubernetes/images.sh $(TARGET) $(PROFILE)
+	PATH="$(TARGET)/$(PROFILE):$(TARGET)/helm/bin:$(TARGET)/s3/bin:$$PATH" tests/kubernetes/run.py $(TARGET) $(ARGS)
 
 # One package at a time, as static.sh must select them. Other features would compile the libraries again.
 package:

@@ -1,15 +1,14 @@
 #!/bin/sh
 # Builds the programs of another commit into DIRECTORY/debug, from sources that it unpacks into DIRECTORY/source.
 #
-#   tools/build-base.sh COMMIT DIRECTORY [BUILD_DIRECTORY]
+#   tools/build-base.sh COMMIT DIRECTORY
 #
-# A new BUILD_DIRECTORY is seeded by tools/seed-target.sh, so that cargo compiles little more than the commit's own crates.
-# Several commits can share it.
+# The build directory is seeded by tools/seed-target.sh, so that cargo compiles little more than the commit's own crates.
 set -eu
 
 commit=${1:?a commit}
 directory=${2:?a directory}
-build=${3:-$directory/build}
+build=$directory/build
 cargo=${CARGO:-cargo}
 
 here=$(cd "$(dirname "$0")/.." && pwd)
@@ -73,15 +72,8 @@ else
     echo "note: $commit needs other versions of its dependencies than this tree, so cargo compiles them again"
     unpack Cargo.toml Cargo.lock
 fi
-for manifest in metasrv/Cargo.toml datanode/Cargo.toml datanode/reference/Cargo.toml examples/accounts/Cargo.toml; do
-    [ -e "$manifest" ] || continue
-    package=$(sed -n 's/^name = "\(.*\)"$/\1/p' "$manifest" | head -n 1)
-    options="$options -p $package"
-    # Tests use failpoints to pause a process.
-    if grep -q '^failpoints = ' "$manifest"; then options="$options --features $package/failpoints"; fi
-done
+options="$options -p metasrv -p datanode-reference -p accounts"
 # shellcheck disable=SC2086 # the options are separate words
 GIT_COMMIT=$found CARGO_INCREMENTAL=0 CARGO_TARGET_DIR="$build" "$cargo" build --locked --bins $options
-cp "$build/debug/metasrv" "$build/debug/metactl" "$build/debug/datanode" "$directory/debug"
-[ ! -d examples/accounts ] || cp "$build/debug/accounts" "$directory/debug"
+cp "$build/debug/metasrv" "$build/debug/metactl" "$build/debug/datanode" "$build/debug/accounts" "$directory/debug"
 echo "$found" >"$directory/built"

@@ -20,7 +20,6 @@ CACHE = Path(sys.prefix) / "cache"
 EXEMPT = {
     "examples/python/client.py",
     "examples/python/datanode.py",
-    "tests/compat/sdk/list-items.py",
     "tests/kubernetes/kubectl.py",
     "tests/kubernetes/network_policy.py",
     "tests/kubernetes/run.py",

@@ -1,23 +1,17 @@
-# Clusters of this build and of each released commit: tests/README.md. Needs the git history.
+# Compares this tree with the last release: tests/README.md. Needs the git history.
 
 .PHONY: test-upgrade deep-upgrade
 
-BASE ?= 6167c3c ec2f32e 0d3ef40 4e1560b 2e0ff25
-UPGRADE := $(TARGET)/upgrade
-MIXED ?= election failover handover standby deposition regions datanode region_sets terms long_leases
+BASE ?= 0ae3b8ab
+RELEASED := $(TARGET)/upgrade/$(BASE)
 
-# For each commit: a rolling upgrade, then cluster tests in which every second process is of that commit, in both orders. Its
-# programs and figures are in target/upgrade/COMMIT. The first failure ends the run.
-# This tree is built first, because the builds of the commits reuse its dependencies.
+# This tree is built first, because the build of the release reuses its dependencies.
 test-upgrade: export METASRV_BIN_DIR := $(TARGET)/debug
-test-upgrade: etcd
+test-upgrade: etcd postgres
 	$(STAGE) 'upgrade: build' $(CARGO) build $(EVERYTHING)
-	@set -e; export CARGO='$(CARGO)'; for base in $(BASE); do \
-		old="$(UPGRADE)/$$base"; \
-		$(STAGE) "upgrade: build $$base" sh tools/build-base.sh "$$base" "$$old" "$(UPGRADE)/build"; \
-		$(STAGE) "upgrade: rolling upgrade from $$base" $(TARGET)/debug/upgrade --old "$$old/debug" --new $(TARGET)/debug; \
-		cp $(TARGET)/figures/upgrade.json "$$old/figures.json"; \
-		$(STAGE) "upgrade: tests beside $$base" sh tools/test-mixed.sh "$$old" $(MIXED); \
-	done
+	$(STAGE) 'upgrade: build $(BASE)' sh tools/build-base.sh $(BASE) $(RELEASED)
+	$(STAGE) 'upgrade: names' python3 tools/check-names.py $(RELEASED)/source
+	$(STAGE) 'upgrade: examples' sh tools/check-released-examples.sh $(BASE) $(RELEASED)/examples
+	$(STAGE) 'upgrade: clusters' $(TARGET)/debug/upgrade --old $(RELEASED)/debug --new $(TARGET)/debug
 
 deep-upgrade: test-upgrade

@@ -45,8 +45,7 @@ const BOXED_FIELDS: [&str; 7] = [
 const HASHED_MESSAGES: [&str; 3] =
     [".metasrv.v1.NodeLeaseRecord", ".metasrv.v1.Rebuild", ".metasrv.v1.RecoveryRecord"];
 
-/// Methods that were added to a service after its release, as (trait, method). Each gets a default body, so
-/// that older server implementations still compile.
+/// Methods that get a default body, as (trait, method), so that `TestMetasrv` and the fake servers need not implement them.
 ///
 /// The generator's own option for defaults does not fit: it applies to all methods, and removes the
 /// associated stream types that those servers name.

@@ -1,11 +1,9 @@
 #!/usr/bin/env python3
 """Follows the manual's pages on machines: install, replace a machine, add one, renew, back up, restore, upgrade.
 
-    METASRV_BIN_DIR=target/debug python3 tests/manual/machines.py pages|old-manual [--verbose]
+    METASRV_BIN_DIR=target/debug python3 tests/manual/machines.py [--verbose]
 
-`old-manual` instead installs a cluster by the manual of 0d3ef40, and upgrades it. `make test-machines` runs both.
-
-Needs root, Docker, the git history, and `make etcd s3`. Each `sh` and `console` block runs as it stands, and must
+Needs root, Docker, and `make etcd s3`. Each `sh` and `console` block runs as it stands, and must
 have a comment `<!-- test: OPTIONS -->`:
 
     on=HOST,…      where the block runs, on all hosts at once
@@ -19,13 +17,12 @@ have a comment `<!-- test: OPTIONS -->`:
     skip=REASON    the block does not run
 
 After each page, and at `before=check-keys`, the test writes more keys and reads back every key that it has written.
-In `pages`, three applications share the cluster. After each stage, they must serve and `status` must be healthy.
-That scenario also follows `status` through a lost bucket, a power cut with a late bucket, and a lost etcd with a
+Three applications share the cluster. After each stage, they must serve and `status` must be healthy.
+The test also follows `status` through a lost bucket, a power cut with a late bucket, and a lost etcd with a
 reboot.
 """
 
 import argparse
-import dataclasses
 import signal
 import sys
 import tempfile
@@ -37,28 +34,10 @@ from pathlib import Path
 
 from machines_apps import Applications
 from machines_hosts import Failure, Network, retry
-from machines_manual import APP_HOSTS, CLUSTER, TARGET, Manual, build_packages
+from machines_manual import APP_HOSTS, CLUSTER, Manual
 from pages import read_blocks
 
 MAX_INSTALL_COMMANDS = 10
-OLD = TARGET / "upgrade/0d3ef40"
-HOSTS = ",".join(CLUSTER)
-
-# The blocks of the installation guide of 0d3ef40: the end of the page's name, the block's number, and where it runs.
-OLD_BLOCKS = [
-    ("", 3, "workstation"),
-    ("", 4, HOSTS),
-    *[("-certificates", number, "workstation") for number in (1, 2, 3, 5)],
-    ("-etcd", 1, HOSTS),
-    ("-etcd", 2, HOSTS),
-    ("-etcd", 3, "workstation"),
-    ("-metasrv", 1, HOSTS),
-    ("-metasrv", 2, "workstation"),
-    ("-metasrv", 4, HOSTS),
-    ("-metasrv", 6, HOSTS),
-    ("-metasrv", 7, "workstation"),
-    ("-metasrv", 8, "workstation"),
-]
 
 # The clone after `make package`. The page's command finds the etcd that it would download.
 PREPARE_WORKSTATION = """
@@ -169,47 +148,15 @@ def page_stages(manual: Manual) -> list[Stage]:
     return [*installation, *[(name, partial(then_check, stage)) for name, stage in operation]]
 
 
-def old_manual_stages(manual: Manual) -> list[Stage]:
-    def install() -> None:
-        old_packages = partial(build_packages, OLD / "source", OLD / "debug", manual.network.files / "old")
-        manual.boot_all([*CLUSTER, "workstation"], old_packages)
-        manual["workstation"].check("mkdir cluster; cd cluster; ln -s /mnt/old/*.deb /mnt/etcd /usr/bin/etcdctl .")
-        for number, host in enumerate(CLUSTER, 1):
-            manual[host].check(f"id={number}")
-        for page, number, hosts in OLD_BLOCKS:
-            block = read_blocks(f"{OLD}/source/docs/install-on-machines{page}.md")[number - 1]
-            options = {"on": hosts} | ({"retry": ""} if block.language == "console" else {})
-            manual.run_block(dataclasses.replace(block, options=options))
-        manual.check_keys()
-
-    def upgrade() -> None:
-        before = [manual[host].check(SETTINGS) for host in CLUSTER]
-        for page in ("operate/maintenance", "operate/upgrade"):
-            manual.learn_names(page)
-        for host in [*CLUSTER, "workstation"]:
-            manual[host].check("rm metasrv_*.deb; ln -s /mnt/*.deb .")
-        for host in CLUSTER[1:] + ["workstation"]:
-            manual.run_on(host, manual.named["install-package"])
-        follow(manual, "operate/upgrade")
-        if (after := [manual[host].check(SETTINGS) for host in CLUSTER]) != before:
-            raise Failure(f"the upgrade has changed the settings from {before} to {after}")
-        manual["db1"].check("systemctl start metasrv-snapshot.service")
-        manual["workstation"].check("metactl doctor -o wide | grep -E '^snapshot +ok '")
-
-    return [("the manual of 0d3ef40", install), ("the upgrade", upgrade)]
-
-
 def main() -> int:
-    scenarios = {"pages": page_stages, "old-manual": old_manual_stages}
     parser = argparse.ArgumentParser(description="Follows the manual's pages on machines.")
-    parser.add_argument("scenario", choices=scenarios)
     parser.add_argument("--verbose", action="store_true", help="print each command with its output")
     arguments = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     passed = 0
     with tempfile.TemporaryDirectory(prefix="metasrv-machines-") as files:
         network = Network(Path(files))
-        stages = scenarios[arguments.scenario](Manual(network, arguments.verbose))
+        stages = page_stages(Manual(network, arguments.verbose))
         try:
             # The first failure ends the run, because later stages need earlier ones.
             for name, stage in stages:

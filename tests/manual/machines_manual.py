@@ -54,8 +54,8 @@ def in_parallel(tasks: Iterable[Callable[[], object]]) -> None:
             future.result()
 
 
-def build_packages(source: Path, programs: Path, files: Path) -> None:
-    run("sh", source / "deploy/package/build.sh", programs, files, env={"PACKAGE_GZIP_LEVEL": "1"})
+def build_packages(files: Path) -> None:
+    run("sh", ROOT / "deploy/package/build.sh", PROGRAMS, files, env={"PACKAGE_GZIP_LEVEL": "1"})
 
 
 def fetch_etcd(files: Path) -> None:
@@ -117,7 +117,7 @@ class Manual:
             machine.check(START_BUCKET)
             retry(lambda: machine.check(f"curl -fsS https://{BUCKET_HOST}/minio/health/cluster"))
 
-    def boot_all(self, hosts: list[str], *preparations: Callable[[], object]) -> None:
+    def boot_all(self, hosts: list[str]) -> None:
         """Starts the machines and the S3 server, and builds this tree's packages meanwhile."""
 
         def boot() -> None:
@@ -126,7 +126,7 @@ class Manual:
 
         started, files = time.monotonic(), self.network.files
         prepare_bucket(files)
-        in_parallel([boot, partial(build_packages, ROOT, PROGRAMS, files), partial(fetch_etcd, files), *preparations])
+        in_parallel([boot, partial(build_packages, files), partial(fetch_etcd, files)])
         print(f"{len(hosts) + 1} machines are up ({time.monotonic() - started:.0f} s)")
 
     def learn_names(self, page: str) -> None:

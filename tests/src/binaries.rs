@@ -56,17 +56,6 @@ impl Programs {
         let ended = self.run(home, line).await;
         assert_eq!(ended.code, 0, "{line}: {ended:?}");
     }
-
-    /// What replicas and datanodes are started from, in turn, where a test says nothing else: this build; and with
-    /// `METASRV_OTHER_BIN_DIR`, every second one from there. `make test-upgrade` runs tests of clusters so, in both orders.
-    pub fn in_turn() -> Vec<Programs> {
-        let Some(other) = std::env::var_os("METASRV_OTHER_BIN_DIR") else { return vec![Programs::default()] };
-        let mut both = vec![Programs::default(), Programs::at(Path::new(&other))];
-        if std::env::var_os("METASRV_OTHER_FIRST").is_some() {
-            both.reverse();
-        }
-        both
-    }
 }
 
 /// The directory that cargo builds into: the one above `debug` and `release`.

@@ -221,7 +221,7 @@ impl Cluster {
             arguments: Vec::new(),
             datanode_arguments: Vec::new(),
             bucket: Vec::new(),
-            programs: Programs::in_turn(),
+            programs: vec![Programs::default()],
         }
     }
 

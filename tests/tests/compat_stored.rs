@@ -19,12 +19,12 @@ use metasrv_tests::replica::{Replica, channel};
 use metasrv_tests::shard::database::Database;
 use metasrv_tests::sidecar::{Apps, KEYSPACE};
 use metasrv_tests::upgrade::stored::accounts::{Accounts, DEPOSITS};
+use metasrv_tests::upgrade::stored::bundles::files;
 use metasrv_tests::upgrade::stored::disk::{get, put, puts, unpack};
 use metasrv_tests::upgrade::stored::etcd::states;
 use metasrv_tests::upgrade::stored::keyspaces::PUTS;
 use metasrv_tests::upgrade::stored::nodes::Nodes;
-use metasrv_tests::upgrade::stored::{Records, disk::Put, recovered};
-use metasrv_tests::upgrade::surface::bundles::files;
+use metasrv_tests::upgrade::stored::{Records, disk::Put, long_leases, recovered};
 use metasrv_tests::upgrade::user::User;
 use metasrv_tests::wait::eventually;
 use serde_json::Value;
@@ -50,7 +50,7 @@ release!(of_2e0ff25, "compat/stored":
 release!(of_4e1560b, "compat/4e1560b/stored":
     an_etcd_at_work_is_taken_over, a_half_undone_migration_is_undone, a_restore_is_finished, the_disks_open,
     keyspaces_in_an_embedded_store_open, keyspaces_in_an_etcd_open, keyspaces_in_a_snapshot_are_restored,
-    a_restore_across_splits_warns_of_hidden_writes);
+    a_restore_across_splits_holds_the_keys);
 release!(of_0d3ef40, "compat/0d3ef40/stored":
     an_etcd_at_work_is_taken_over, a_half_undone_migration_is_undone, a_restore_is_finished, the_disks_open,
     keyspaces_in_an_embedded_store_open, keyspaces_in_an_etcd_open, keyspaces_in_a_snapshot_are_restored,
@@ -63,11 +63,7 @@ release!(of_ec2f32e, "compat/ec2f32e/stored":
 release!(of_6167c3c, "compat/6167c3c/stored":
     a_recovered_installation_opens, an_empty_catalog_protects_its_directory,
     an_etcd_at_work_is_taken_over, the_disks_open, accounts_in_postgres_open, a_directory_of_bundles_opens);
-// These tests are slow, and `of_ec2f32e` runs them on the same formats. They have their own module, so that a tier can omit them.
-release!(of_6167c3c_same_formats, "compat/6167c3c/stored":
-    a_half_undone_migration_is_undone, a_restore_is_finished, keyspaces_in_an_embedded_store_open,
-    keyspaces_in_an_etcd_open, keyspaces_in_a_snapshot_are_restored, a_restore_across_splits_recovers_them,
-    keyspaces_in_a_bucket_open, a_backup_is_restored_and_recovered, an_exemption_and_a_quarantine_are_kept);
+release!(of_0ae3b8ab, "compat/0ae3b8ab/stored": lengthened_leases_are_inherited);
 
 fn kept(release: &str, name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(release).join(name)
@@ -426,21 +422,24 @@ async fn accounts_in_postgres_open(release: &str) {
     today.is_sound().await;
 }
 
-/// Goal: 4e1560b recorded no ranges, so a restore across its splits and merges cannot be checked, and must say so. Method: the snapshot
-/// that was saved after the first split.
-async fn a_restore_across_splits_warns_of_hidden_writes(release: &str) {
+/// Goal: 4e1560b recorded no ranges, so a restore across its splits and merges cannot be checked, and must hold the keys. Method: the
+/// snapshot that was saved after the first split.
+async fn a_restore_across_splits_holds_the_keys(release: &str) {
     let today = restore_keyspaces(release, "early.snapshot").await;
     today.leads().await;
     let _datanodes = start_datanodes(&today);
+    eventually(LONG, "both keyspaces are held", async || {
+        let listed = today.say("snapshot confirm --dry-run").await;
+        let is_held = |name: &&str| listed.data.contains(&format!("in keyspace {name}"));
+        if listed.code == 0 && ["users", "orders"].iter().all(is_held) {
+            Ok(())
+        } else {
+            Err(format!("{listed:?}"))
+        }
+    })
+    .await;
+    assert_eq!(today.say("snapshot confirm").await.code, 0);
     today.settled().await;
-    for keyspace in ["users", "orders"] {
-        let warning = format!("keyspace {keyspace} was written by datanodes that record no ranges");
-        eventually(LONG, &warning, async || match today.say("status").await {
-            status if status.data.contains(&warning) => Ok(()),
-            status => Err(format!("{status:?}")),
-        })
-        .await;
-    }
     today.is_sound().await;
 }
 
@@ -548,4 +547,48 @@ async fn an_empty_catalog_protects_its_directory(release: &str) {
     assert_eq!(created[0]["region_id"], puts(today.directory.path())[0].region);
     datanodes[0].wait_for_log("may belong to another installation").await;
     assert!(!today.directory.path().join("regions/installation").exists());
+}
+
+/// Goal: a new leader reads the lease lengths that the release has stored. Method: it continues the long leases, up to four times its
+/// own setting of 2 s.
+async fn lengthened_leases_are_inherited(release: &str) {
+    let records = Records::read(&kept(release, "long-leases.txt"));
+    assert!(long_leases::has_lease_lengths(&records));
+    let (etcd, directory) = etcd_with(&records).await;
+    let today = Today::start(&["--etcd-endpoints", &etcd.endpoints().join(",")], directory);
+    eventually(LONG, "the leases are long", async || match today.replica.status().await {
+        Ok(status) if status.region_lease_ms == 8_000 => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .await;
+    let _nodes = Nodes::start(&[today.replica.addr()], 1..=4);
+    today.settled().await;
+    assert_eq!(today.rows("region list").await[0]["node_id"], 1);
+    assert_eq!(today.say("fsck").await.code, 0);
+}
+
+/// Goal: a settings file of a release means the same today. Method: each of its lines against `config show`.
+#[test]
+fn settings_files_mean_the_same() {
+    for release in [".", "4e1560b", "0d3ef40", "ec2f32e", "6167c3c", "0ae3b8ab"] {
+        means_the_same(&kept(&format!("compat/{release}/stored"), "metasrv.toml"));
+    }
+}
+
+fn means_the_same(path: &Path) {
+    let run = |words: &[&str]| {
+        let mut command = std::process::Command::new(binary("metasrv"));
+        let said = command.arg("config").args(words).arg("--config").arg(path).output().unwrap();
+        assert!(said.status.success(), "{said:?}");
+        said.stdout
+    };
+    run(&["check"]);
+    let shown: Vec<Value> = serde_json::from_slice(&run(&["show", "-o", "json"])).unwrap();
+    let text = std::fs::read_to_string(path).unwrap();
+    let settings: Vec<(&str, &str)> = text.lines().filter_map(|line| line.split_once(" = ")).collect();
+    assert!(settings.len() > 10);
+    for (name, value) in settings {
+        let found = shown.iter().find(|setting| setting["name"] == name);
+        assert_eq!(found.unwrap()["value"], value.trim_matches('"'), "{name}");
+    }
 }

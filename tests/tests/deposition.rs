@@ -184,9 +184,7 @@ async fn leadership_is_transferred_to_the_replica_that_is_named() {
         let refused = transfer(to).await.expect_err("refused");
         assert_eq!(refused.code(), code);
         let message = refused.message();
-        // In a mixed cluster, a released leader words both refusals as errors of the field `to`.
-        let is_released = std::env::var_os("METASRV_OTHER_BIN_DIR").is_some() && message.contains("to: ");
-        assert!(is_released || (message.contains(to) && message.contains(why)), "{refused}");
+        assert!(message.contains(to) && message.contains(why), "{refused}");
     }
     transfer(&names[2]).await.unwrap();
     let next = cluster.leader_after(leader.term).await;

@@ -1,7 +1,11 @@
 //! The `--help` of every command of `metactl`, `metasrv` and `datanode`.
 
+use std::collections::BTreeMap;
+
+use futures_util::future::join_all;
 use metasrv_tests::binaries::Programs;
-use metasrv_tests::upgrade::surface::help::{help, pages};
+use metasrv_tests::metactl::{Run, run};
+use tokio::process::Command;
 
 const COLUMNS: usize = 80;
 
@@ -10,6 +14,40 @@ const VERBS: &str = "Add Allow Announce Back Cancel Change Check Collect Compact
     Free Get Inspect Install Kill Let List Manage Measure Merge Move Pause Print Probe Put Read Reclaim Release Remove Reopen Report Restart \
     Restore Resume Retry Return Roll Run Save Scan Serve Set Show Split Start Stop Store Switch Test Transfer Turn Validate \
     Verify Wait Warn Write";
+
+/// Returns the help of every command of the three programs by command line, wrapped for `columns`.
+async fn pages(programs: &Programs, columns: usize) -> BTreeMap<String, String> {
+    let mut pages = BTreeMap::new();
+    let mut pending: Vec<String> = ["metasrv", "metactl", "datanode"].map(str::to_owned).to_vec();
+    while !pending.is_empty() {
+        let runs = join_all(pending.iter().map(|line| help(programs, line.split(' '), columns))).await;
+        for (line, ran) in std::mem::take(&mut pending).into_iter().zip(runs) {
+            assert_eq!(ran.code, 0, "{line} --help: {ran:?}");
+            pending.extend(subcommands(&ran.data).into_iter().map(|name| format!("{line} {name}")));
+            pages.insert(line, ran.data);
+        }
+    }
+    pages
+}
+
+/// Runs a command line with `--help` appended. The program exits with 2 if it rejects an earlier word.
+async fn help<'a>(programs: &Programs, mut words: impl Iterator<Item = &'a str>, columns: usize) -> Run {
+    let mut command = Command::new(programs.path(words.next().unwrap_or_default()));
+    // The words after `--` belong to another program.
+    command.args(words.take_while(|word| *word != "--")).arg("--help");
+    command.env("COLUMNS", columns.to_string()).stdin(std::process::Stdio::null());
+    run(command).await
+}
+
+/// The names below `Commands:`.
+fn subcommands(page: &str) -> Vec<String> {
+    let section = page.lines().skip_while(|line| *line != "Commands:").skip(1);
+    let names = section.take_while(|line| !line.is_empty()).filter_map(|line| {
+        // What goes on in the next line stands further in.
+        line.strip_prefix("  ").filter(|line| !line.starts_with(' '))?.split(' ').next()
+    });
+    names.filter(|name| *name != "help").map(str::to_owned).collect()
+}
 
 /// Returns the command lines in the section `Example:` or `Examples:`, without comments and redirections.
 fn examples(page: &str) -> Vec<String> {

@@ -1,7 +1,6 @@
 //! Leases that are longer than the setting, on real processes.
 //!
-//! With `--full-rate-nodes 1`, a few datanodes count as a large fleet. `make test-upgrade` runs these tests with the datanodes,
-//! the standby and the `metactl` of each released version.
+//! With `--full-rate-nodes 1`, a few datanodes count as a large fleet.
 
 use std::time::Duration;
 
@@ -18,15 +17,9 @@ use rustix::process::Signal;
 
 const LONG: Duration = Duration::from_secs(45);
 
-/// Returns a cluster whose first replica is of this version.
+/// Returns a cluster in which two datanodes are a large fleet.
 fn crowded(lease: &str, interval: &str) -> Builder {
-    let builder = Cluster::builder().timing("5s", lease, interval).argument("--full-rate-nodes", "1");
-    builder.programs(&[Programs::default()])
-}
-
-/// Returns the programs of the other version, or this version's if there is none.
-fn other_programs() -> Programs {
-    Programs::in_turn().into_iter().find(|it| *it != Programs::default()).unwrap_or_default()
+    Cluster::builder().timing("5s", lease, interval).argument("--full-rate-nodes", "1")
 }
 
 /// Waits until `metactl status` shows this lease, and checks the metric.
@@ -54,9 +47,6 @@ fn lease_end(answer: &Answer, region: u64) -> Option<BootTime> {
 #[tokio::test(flavor = "multi_thread")]
 async fn datanodes_hold_long_leases_and_a_successor_waits_for_them() {
     let mut cluster = crowded("3s", "1s").replicas(2).start().await;
-    cluster.replicas[1].terminate(LONG).await;
-    (cluster.replicas[1].programs, cluster.programs) = (other_programs(), vec![other_programs()]);
-    cluster.start_replica(1);
     let first = cluster.leader().await;
     cluster.queue(first).await;
     (1..=4).for_each(|id| cluster.start_datanode(id));
@@ -111,7 +101,7 @@ async fn a_restore_waits_for_leases_that_were_lengthened_after_the_snapshot() {
     let region = cluster.create_regions(1, Some(1)).await[0].region_id;
     shows_lease(&cluster, 6_000).await;
     let store = format!("--etcd-endpoints {}", cluster.etcd.as_ref().unwrap().endpoints().join(","));
-    other_programs().succeed(cluster.directory(), &format!("metactl snapshot save old {store}")).await;
+    Programs::default().succeed(cluster.directory(), &format!("metactl snapshot save old {store}")).await;
 
     nodes.push(FakeNode::new(Identity::datanode(2)));
     nodes[1].connect(&addr).await.unwrap();
@@ -128,7 +118,7 @@ async fn a_restore_waits_for_leases_that_were_lengthened_after_the_snapshot() {
     let leased_until = lease_end(&nodes[1].beat().await.unwrap(), region).unwrap();
     cluster.replicas[0].kill();
     cluster.etcd.as_mut().unwrap().erase().await;
-    other_programs()
+    Programs::default()
         .succeed(cluster.directory(), &format!("metactl snapshot restore old --yes {store}"))
         .await;
     cluster.start_replica(0);

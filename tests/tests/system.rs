@@ -7,7 +7,7 @@ mod advertised;
 mod architecture;
 mod balance;
 mod bundles;
-mod compat_lists;
+mod compat_places;
 mod compat_stored;
 mod completion;
 mod compose_file;

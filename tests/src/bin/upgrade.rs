@@ -4,7 +4,7 @@
 //! where a region is read-only while it need not be, or moves; where an admin call fails; where an acknowledged put is
 //! lost. What is done is in `tests/src/upgrade/run.rs`.
 //!
-//! With `--keep` it has the released programs write what `tests/compat` keeps of them: `tests/compat/README.md`.
+//! With `--keep` the old programs write a fixture instead: `tests/compat/README.md`.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use metasrv_tests::binaries::Programs;
 use metasrv_tests::figures::Figures;
-use metasrv_tests::upgrade::keep;
+use metasrv_tests::upgrade::keep::Fixture;
 use metasrv_tests::upgrade::run::run;
 
 #[derive(Parser)]
@@ -24,19 +24,20 @@ struct Options {
     /// The same of the new one
     #[arg(long, required_unless_present = "keep")]
     new: Option<PathBuf>,
-    /// Instead of all that: write down in this directory what the old version shows and stores
-    #[arg(long, value_name = "DIRECTORY", requires = "sources")]
-    keep: Option<PathBuf>,
-    /// What the old version was built from
-    #[arg(long)]
-    sources: Option<PathBuf>,
+    /// Only have the old version write this fixture
+    #[arg(long, value_name = "FIXTURE", requires = "into")]
+    keep: Option<Fixture>,
+    /// The directory for the fixture
+    #[arg(long, value_name = "DIRECTORY")]
+    into: Option<PathBuf>,
 }
 
 #[tokio::main]
 async fn main() -> ExitCode {
     let options = Options::parse();
-    if let (Some(into), Some(sources)) = (&options.keep, &options.sources) {
-        keep::keep(&options.old, sources, into).await;
+    if let (Some(fixture), Some(into)) = (options.keep, &options.into) {
+        let old = std::path::absolute(&options.old).expect("a directory");
+        fixture.write(&Programs::at(&old), into).await;
         return ExitCode::SUCCESS;
     }
     let directories = [options.old, options.new.unwrap_or_default()];

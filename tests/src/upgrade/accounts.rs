@@ -7,12 +7,8 @@ use crate::shard::database::Database;
 use crate::shard::service::{Depositors, RECOVERY, request, start_node};
 use crate::wait::eventually;
 
-/// Runs the check, unless the old version has no such example. Panics if a deposit is lost or doubled.
+/// Panics if a deposit is lost or doubled.
 pub async fn run(old: &Programs, new: &Programs) {
-    if !old.path("accounts").exists() {
-        return;
-    }
-    println!("the shard layer beside the old version");
     let (database, cluster) = (Database::start(), Cluster::builder().replicas(1).start().await);
     let user = User::new(new, &cluster.addrs());
     let start = |programs, id| {
@@ -20,7 +16,7 @@ pub async fn run(old: &Programs, new: &Programs) {
     };
     let migrate = async |to: u64| {
         eventually(RECOVERY, "the region migrates", async || {
-            match super::keyspaces::ask(new, &cluster, &format!("region migrate 1 --to {to} --wait")).await {
+            match user.attempt(&format!("region migrate 1 --to {to} --wait")).await {
                 run if run.code == 0 => Ok(()),
                 run => Err(format!("{run:?}")),
             }
@@ -37,7 +33,6 @@ pub async fn run(old: &Programs, new: &Programs) {
         migrate(to).await;
         depositors.progress().await;
     }
-    // The new process has added its objects to the schema by now.
     assert!(first.terminate(RECOVERY).await.success());
     depositors.finish(&database).await;
     let (_first, first_addr) = start(old, 1);

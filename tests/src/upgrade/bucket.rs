@@ -2,30 +2,26 @@
 
 use std::time::Duration;
 
-use super::user::{SINCE_0D3EF40, SINCE_EC2F32E, User};
+use super::user::User;
 use crate::binaries::Programs;
 use crate::cluster::Cluster;
 use crate::object::ledger::Ledger;
 use crate::wait::now;
 
-/// Does nothing if the old version has no buckets. Panics where something does not work.
+/// Panics if a command fails or an acknowledged put is lost.
 pub async fn run(old: &Programs, new: &Programs) {
-    if !User::new(old, &["127.0.0.1:1".to_owned()]).has(SINCE_0D3EF40).await {
-        return;
-    }
-    println!("a bucket beside the old version");
     let files = crate::machine::disks().expect("a directory");
     let bucket = vec![("DATANODE_STORAGE".to_owned(), format!("file://{}", files.path().display()))];
     // Datanode 1 is old.
     let mut cluster =
         Cluster::steady().datanodes(1).bucket(bucket).programs(&[new.clone(), old.clone()]).start().await;
     let (user, addrs) = (User::new(new, &cluster.addrs()), cluster.addrs());
-    let [unnamed, users] = ["unnamed", "users"].map(Ledger::new);
+    let [orders, users] = ["orders", "users"].map(Ledger::new);
     cluster.connected(&[1]).await;
     user.metactl("balance off").await;
-    user.metactl("keyspace create unnamed --hash --regions 2 --wait --yes").await;
+    user.metactl("keyspace create orders --hash --regions 2 --wait --yes").await;
     user.metactl("keyspace create users --range --at m --wait --yes").await;
-    unnamed.write_all(&addrs).await.expect("writes");
+    orders.write_all(&addrs).await.expect("writes");
     cluster.start_datanode(2);
     cluster.connected(&[1, 2]).await;
     for (to, change) in [
@@ -49,16 +45,8 @@ pub async fn run(old: &Programs, new: &Programs) {
     cluster.etcd.as_mut().expect("an etcd").erase().await;
     cluster.start_replica(0);
     cluster.replicas[0].answers().await;
-    if User::new(old, &addrs).has(SINCE_EC2F32E).await {
-        user.metactl("recover --yes").await;
-    } else {
-        // The old datanode has not stored the name of its keyspace.
-        let plan = user.attempt("recover --dry-run").await;
-        let id = plan.said.split("--name ").nth(1).and_then(|rest| rest.split_once("=NAME"));
-        let (id, _) = id.filter(|_| plan.code == 5).unwrap_or_else(|| panic!("{plan:?}"));
-        user.metactl(&format!("recover --name {id}=unnamed --yes")).await;
-    }
-    for ledger in [unnamed, users] {
+    user.metactl("recover --yes").await;
+    for ledger in [orders, users] {
         ledger.assert_intact(&addrs, now()).await;
     }
 }

@@ -1,52 +1,48 @@
-//! Writes what `tests/compat` keeps of a release: what its programs show to the outside, and what they store.
+//! Has the programs of a release write the fixtures in `tests/compat`.
 
 use std::path::Path;
 
-use super::stored::{accounts, backup, disk, etcd, keyspaces, recovered, sidecars};
-use super::surface;
+use super::stored::{accounts, backup, bundles, disk, etcd, keyspaces, long_leases, recovered, sidecars};
 use crate::binaries::Programs;
 
-/// Number of times that the lists are made. An item that is missing in one run depends on timing, and is not pinned.
-const RUNS: usize = 3;
+/// A scenario that leaves stored data. `tests/compat/README.md` describes the files.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub enum Fixture {
+    /// accounts.tar.gz
+    Accounts,
+    /// backup.tar.gz
+    Backup,
+    /// cluster.tar.gz
+    Bundles,
+    /// embedded.tar.gz
+    Embedded,
+    /// at-work.txt, half-undone.txt, half-restored.txt and metasrv.snapshot
+    Etcd,
+    /// keyspaces-*.tar.gz
+    Keyspaces,
+    /// long-leases.txt
+    LongLeases,
+    /// recovered.tar.gz
+    Recovered,
+    /// sidecars.txt
+    Sidecars,
+}
 
-/// Has the programs of `old` write it all into `into`. They were built from `sources`.
-pub async fn keep(old: &Path, sources: &Path, into: &Path) {
-    let absolute =
-        |path: &Path| path.canonicalize().unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-    let (lists, stored) = (into.join("lists"), into.join("stored"));
-    for directory in [&lists, &stored] {
-        std::fs::create_dir_all(directory).unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
-    }
-    let (programs, sources, stored) = (Programs::at(&absolute(old)), absolute(sources), absolute(&stored));
-    let mut stable = surface::lists(&programs, &sources).await;
-    for _ in 1..RUNS {
-        for (name, items) in surface::lists(&programs, &sources).await {
-            stable.entry(name).or_default().retain(|item| items.contains(item));
+impl Fixture {
+    /// Runs the scenario with these programs, and writes its files into the directory `into`.
+    pub async fn write(self, programs: &Programs, into: &Path) {
+        std::fs::create_dir_all(into).unwrap_or_else(|error| panic!("{}: {error}", into.display()));
+        let into = into.canonicalize().expect("the directory exists");
+        match self {
+            Fixture::Accounts => accounts::write(programs, &into.join("accounts.tar.gz")).await,
+            Fixture::Backup => backup::write(programs, &into.join("backup.tar.gz")).await,
+            Fixture::Bundles => bundles::write(programs, &into.join("cluster.tar.gz")).await,
+            Fixture::Embedded => disk::write(programs, &into.join("embedded.tar.gz")).await,
+            Fixture::Etcd => etcd::write(programs, &into).await,
+            Fixture::Keyspaces => keyspaces::write(programs, &into).await,
+            Fixture::LongLeases => long_leases::write(programs, &into.join("long-leases.txt")).await,
+            Fixture::Recovered => recovered::write(programs, &into.join("recovered.tar.gz")).await,
+            Fixture::Sidecars => sidecars::write(programs, &into.join("sidecars.txt")).await,
         }
     }
-    for (name, items) in &stable {
-        let text: String = items.iter().map(|item| format!("{item}\n")).collect();
-        std::fs::write(lists.join(name), text).unwrap_or_else(|error| panic!("{name}: {error}"));
-        println!("{name}: {} items", items.len());
-    }
-    if stable["commands.txt"].contains(surface::KEY_SOURCES) {
-        recovered::write(&programs, &stored.join("recovered.tar.gz")).await;
-    }
-    if stable.contains_key("bundles.txt") {
-        let home = tempfile::tempdir().expect("a directory");
-        for line in surface::bundles::COMMANDS {
-            programs.succeed(home.path(), line).await;
-        }
-        disk::pack(&stored.join("cluster.tar.gz"), home.path(), &["cluster"]).await;
-        backup::write(&programs, &stored.join("backup.tar.gz")).await;
-        sidecars::write(&programs, &stored.join("sidecars.txt")).await;
-    }
-    disk::write(&programs, &stored.join("embedded.tar.gz")).await;
-    if stable["commands.txt"].contains(surface::KEYSPACES) {
-        keyspaces::write(&programs, &stored).await;
-    }
-    if programs.path("accounts").exists() {
-        accounts::write(&programs, &stored.join("accounts.tar.gz")).await;
-    }
-    etcd::write(&programs, &stored).await;
 }

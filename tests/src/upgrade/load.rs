@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use metasrv_client::ClientError;
 use metasrv_proto::admin::{CordonNodeRequest, CreateRegionsRequest, DropRegionRequest, ListEventsRequest};
 use tokio::sync::watch;
 
@@ -183,26 +182,11 @@ async fn call_on(mut calls: Calls, scratch: u64, mut ends: watch::Receiver<bool>
         let created = calls.made("create a region", admin.create_regions(region.clone())).await;
         calls.made("list regions", admin.list_regions(None)).await;
         calls.made("uncordon", operations.cordon_node(cordon(false))).await;
-        let members = calls.made("list members", admin.list_members()).await.unwrap_or_default();
+        calls.made("list members", admin.list_members()).await;
         for region in created.into_iter().flatten() {
             calls.made("explain a region", operations.explain_region(region.region_id)).await;
             let drop = DropRegionRequest { region_id: region.region_id, reason: reason() };
-            // A leader of ec2f32e hands over in the middle of a drop. Only its unknown outcome may need a second attempt.
-            let is_of_ec2f32e =
-                |why: &str| members.iter().any(|it| it.version == "0.1.2" && why.contains(&it.addr));
-            let dropped = async {
-                match operations.drop_region(drop.clone()).await {
-                    Err(ClientError::Unknown { why, .. }) if is_of_ec2f32e(&why) => {
-                        println!("repeating a drop of ec2f32e: {why}")
-                    }
-                    result => return result.map(|_| ()),
-                }
-                match operations.drop_region(drop).await {
-                    Err(ClientError::NotFound(_)) => Ok(()),
-                    result => result.map(|_| ()),
-                }
-            };
-            calls.made("drop a region", dropped).await;
+            calls.made("drop a region", operations.drop_region(drop)).await;
         }
         calls.made("get failover", operations.failover(0)).await;
         calls.made("list procedures", operations.procedures()).await;

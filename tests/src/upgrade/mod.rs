@@ -7,9 +7,7 @@
 pub mod accounts;
 pub mod bucket;
 pub mod calls;
-pub mod followers;
 pub mod keep;
-pub mod keyspaces;
 pub mod load;
 pub mod mixed;
 pub mod ranges;
@@ -17,5 +15,4 @@ pub mod rolling;
 pub mod run;
 pub mod sidecars;
 pub mod stored;
-pub mod surface;
 pub mod user;

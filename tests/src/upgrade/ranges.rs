@@ -1,8 +1,8 @@
-//! Splits and merges in a cluster of two versions that both support keyspaces, with fencing on and one shared storage.
+//! Splits and merges in a cluster of two versions, with fencing on and one shared storage.
 
 use std::time::Duration;
 
-use super::user::{SINCE_0D3EF40, User};
+use super::user::User;
 use crate::binaries::Programs;
 use crate::cluster::Cluster;
 
@@ -23,10 +23,8 @@ pub async fn run(old: &Programs, new: &Programs) {
     user.metactl("fencing on").await;
     user.create_keyspaces().await;
     split_and_merge(&mut user).await;
-    if User::new(old, &[]).has(SINCE_0D3EF40).await {
-        user.delete("created").await;
-        user.metactl("keyspace set orders --followers 1").await;
-    }
+    user.delete("created").await;
+    user.metactl("keyspace set orders --followers 1").await;
 
     cluster.replicas[first.replica].kill();
     cluster.leader_after(first.term).await;

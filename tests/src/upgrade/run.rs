@@ -1,10 +1,10 @@
-//! `make test-upgrade`, step by step: both mixtures, then a rolling upgrade under load, and the way back.
+//! `make test-upgrade`, step by step: both mixtures, then a rolling upgrade under load.
 
 use std::time::Duration;
 
 use super::calls::Calls;
 use super::load::{Load, Met, PROCESSES};
-use super::{accounts, bucket, followers, keyspaces, mixed, ranges, rolling};
+use super::{accounts, bucket, mixed, ranges, rolling, sidecars};
 use crate::binaries::Programs;
 use crate::cluster::Cluster;
 use crate::figures::Figures;
@@ -15,23 +15,19 @@ const NODES: (u64, u64) = (20, 4);
 /// Everything. Panics where a step does not come to its end, or something is disturbed.
 pub async fn run(old: &Programs, new: &Programs, figures: &mut Figures) {
     let mut tally = Tally::default();
-    println!("keyspaces beside the old version");
-    if let Some(took) = keyspaces::run(old, new).await {
-        figures.add("keyspace_leader_beside_older_ms", (took.as_secs_f64() * 1e3).round(), "ms");
-    } else {
-        ranges::run(old, new).await;
-        println!("region followers beside the old version");
-        followers::run(old, new).await;
-        println!("a sidecar in fencing mode beside the old version");
-        super::sidecars::run(old, new).await;
-    }
+    println!("splits and merges beside the old version");
+    ranges::run(old, new).await;
+    println!("a sidecar in fencing mode beside the old version");
+    sidecars::run(old, new).await;
+    println!("the shard layer beside the old version");
     accounts::run(old, new).await;
+    println!("a bucket beside the old version");
     bucket::run(old, new).await;
     println!("a leader of the old version, followers of the new one");
     tally.calls(&mixed::run(old, new).await);
     println!("a leader of the new version, followers of the old one");
     tally.calls(&mixed::run(new, old).await);
-    println!("a rolling upgrade under load, etcd, and back");
+    println!("a rolling upgrade under load");
     let met = upgrade(old, new, &mut tally).await;
     tally.met(&met);
     tally.figures(figures);
@@ -46,10 +42,8 @@ async fn upgrade(old: &Programs, new: &Programs, tally: &mut Tally) -> Met {
         cluster.start_datanode(PROCESSES + id);
     }
     let load = Load::start(&cluster, NODES.0).await;
-    for to in [new, old, new] {
-        rolling::replicas(&mut cluster, to).await;
-        load.settled().await;
-    }
+    rolling::replicas(&mut cluster, new).await;
+    load.settled().await;
     rolling::etcd(&mut cluster).await;
     let met = load.end(&cluster).await;
     // Regions move now, because an operator says so: the load is over.

@@ -25,12 +25,6 @@ const REJECTED: i32 = 5;
 /// A range keyspace and a hash keyspace.
 pub const KEYSPACES: [&str; 2] = ["users", "orders"];
 
-/// A command of `metactl` that marks a version with balancing, followers, deletes, buckets and PostgreSQL.
-pub const SINCE_0D3EF40: &str = "balance";
-
-/// A command of `metactl` that marks a version with sidecars, bundles, backups, quarantine and recovery.
-pub const SINCE_EC2F32E: &str = "init";
-
 /// The first letters of keys. Every range that the tests create contains at least one of them.
 const LETTERS: [char; 8] = ['a', 'e', 'h', 'k', 'n', 'q', 't', 'x'];
 
@@ -82,11 +76,6 @@ impl User {
         .await;
         assert_eq!(ended.code, 0, "{line}: {ended:?}");
         ended.document()
-    }
-
-    /// Returns whether this version of `metactl` has a command.
-    pub async fn has(&self, command: &str) -> bool {
-        self.attempt(&format!("{command} --help")).await.code == 0
     }
 
     /// Creates the [`KEYSPACES`] with two regions each.

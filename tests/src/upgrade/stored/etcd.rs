@@ -20,11 +20,11 @@ use crate::space::store;
 use crate::upgrade::user::User;
 use crate::wait::{eventually, now};
 
-/// The kinds of `docs/reference/events.md` that leave no event in the store: one is logged only, one is said of what cannot be read.
-const NOT_STORED: [&str; 2] = ["restart_over", "unreadable"];
-
-/// The kinds of events of the first release, a line each. The installation produces all of them.
-const KINDS: &str = include_str!("../../../compat/lists/events.txt");
+/// The kinds of events that the installation produces.
+const KINDS: &str = "brake_engaged brake_released drain_begun drain_cancelled drain_done failover_paused failover_resumed \
+    maintenance_off maintenance_on migration_begun migration_done migration_undone node_cordoned node_decommissioned \
+    node_uncordoned process_ended region_created region_dropped region_epoch_raised region_failed_over region_migrated \
+    restart_announced restart_withdrawn store_restored";
 
 /// Writes all that is kept of an etcd.
 pub async fn write(programs: &Programs, into: &Path) {
@@ -34,16 +34,15 @@ pub async fn write(programs: &Programs, into: &Path) {
     let nodes = Nodes::start(&cluster.addrs(), 1..=6);
     cluster.connected(&[1, 2, 3, 4, 5, 6]).await;
     let mut world = World { programs, cluster, nodes };
-    // Keeps the regions where the scenario puts them. Versions without this command do not balance.
-    world.say("balance advise").await;
+    // Keeps the regions where the scenario puts them.
+    world.well("balance advise").await;
     world.everything_happens().await;
     world.restored(into).await;
     world.stands(into).await;
     let told = Records::read(&into.join("at-work.txt")).messages::<EventsRecord>("timeline/");
     let told: BTreeSet<String> =
         told.into_iter().flat_map(|(_, record)| record.events).map(|event| event.kind).collect();
-    let missing: Vec<&str> =
-        KINDS.lines().filter(|kind| !told.contains(*kind) && !NOT_STORED.contains(kind)).collect();
+    let missing: Vec<&str> = KINDS.split(' ').filter(|kind| !told.contains(*kind)).collect();
     assert!(missing.is_empty(), "these events did not happen: {missing:?}");
 }
 

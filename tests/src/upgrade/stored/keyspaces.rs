@@ -12,7 +12,7 @@ use crate::binaries::Programs;
 use crate::cluster::Cluster;
 use crate::datanode::Datanode;
 use crate::space::store;
-use crate::upgrade::user::{SINCE_0D3EF40, User};
+use crate::upgrade::user::User;
 
 /// The file in each archive that lists the acknowledged puts.
 pub const PUTS: &str = "puts.json";
@@ -21,13 +21,11 @@ const DATA: [&str; 5] = ["datanode-1", "datanode-2", "datanode-3", "regions", PU
 
 /// Writes the archives `keyspaces-*.tar.gz` into a directory.
 pub async fn write(programs: &Programs, into: &Path) {
-    let (cluster, user) = run_until_power_fails(programs, 0, false).await;
+    let (cluster, _) = run_until_power_fails(programs, 0, false).await;
     let files = [&DATA[..], &["embedded"]].concat();
     pack(&into.join("keyspaces-embedded.tar.gz"), cluster.directory(), &files).await;
-    if user.has(SINCE_0D3EF40).await {
-        let (cluster, _) = run_until_power_fails(programs, 0, true).await;
-        pack(&into.join("keyspaces-bucket.tar.gz"), cluster.directory(), &files).await;
-    }
+    let (cluster, _) = run_until_power_fails(programs, 0, true).await;
+    pack(&into.join("keyspaces-bucket.tar.gz"), cluster.directory(), &files).await;
 
     let (cluster, user) = run_until_power_fails(programs, 1, false).await;
     save_snapshot(&cluster, &user, "latest.snapshot").await;
@@ -50,7 +48,6 @@ async fn run_until_power_fails(programs: &Programs, etcd_members: usize, is_buck
     }
     cluster.connected(&[1, 2, 3]).await;
     let mut user = User::new(programs, &cluster.addrs());
-    let is_newer = user.has(SINCE_0D3EF40).await;
     user.metactl("fencing on --reason a-test").await;
     user.metactl("region create --count 2 --group logs --wait").await;
     user.metactl("keyspace create dropped --range --wait --yes").await;
@@ -60,13 +57,11 @@ async fn run_until_power_fails(programs: &Programs, etcd_members: usize, is_buck
     user.reshape("split", "g", 0x40).await;
     save_snapshot(&cluster, &user, "early.snapshot").await;
     user.reshape("split", "s", 0xc0).await;
-    if is_newer {
-        // The values stay in the files of the regions that were split, and the merges below must not bring them back.
-        user.delete("created").await;
-        user.metactl("balance advise").await;
-        user.metactl("keyspace set orders --followers 1").await;
-        user.metactl("region set --group logs --followers 2").await;
-    }
+    // The values stay in the files of the regions that were split, and the merges below must not bring them back.
+    user.delete("created").await;
+    user.metactl("balance advise").await;
+    user.metactl("keyspace set orders --followers 1").await;
+    user.metactl("region set --group logs --followers 2").await;
     user.move_all_to(1).await;
     user.reshape("merge", "m", 0x80).await;
     // The region gets keys back whose old values are still in its files.
@@ -77,9 +72,7 @@ async fn run_until_power_fails(programs: &Programs, etcd_members: usize, is_buck
     cluster.connected(&[1, 2, 3]).await;
     user.move_all_to(2).await;
     user.reshape("split", "j", 0x60).await;
-    if is_newer {
-        user.delete("failover").await;
-    }
+    user.delete("failover").await;
     user.check().await;
     user.save(&cluster.directory().join(PUTS));
 

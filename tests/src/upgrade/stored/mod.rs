@@ -3,9 +3,11 @@
 
 pub mod accounts;
 pub mod backup;
+pub mod bundles;
 pub mod disk;
 pub mod etcd;
 pub mod keyspaces;
+pub mod long_leases;
 pub mod nodes;
 pub mod recovered;
 pub mod sidecars;

@@ -1,5 +1,4 @@
-//! Builds `places.txt`, the key and place that a sidecar gives each request, and `modes.txt`, what an application receives under
-//! `--no-hooks`, `--public-addr` and `--while-owner`.
+//! A sidecar gives each request the key and the place that 6167c3c gave it.
 //!
 //! Applications store places, and sidecars of two versions must agree on a key's owner. Each request goes to two sidecars. In a range
 //! keyspace, the header `metasrv-place` shows the key's bytes. In a hash keyspace, it shows their hash.
@@ -7,18 +6,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use metasrv_tests::binaries::Programs;
+use metasrv_tests::cluster::Cluster;
+use metasrv_tests::sidecar::Apps;
+use metasrv_tests::upgrade::user::User;
+use metasrv_tests::wait::{eventually, within};
+use metasrv_tests::websocket::read_head;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
-
-use super::Lists;
-use crate::binaries::Programs;
-use crate::cluster::Cluster;
-use crate::ports::free_port;
-use crate::sidecar::Apps;
-use crate::upgrade::user::User;
-use crate::wait::{eventually, within};
-use crate::websocket::read_head;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -27,7 +23,7 @@ const SOURCES: &str = "--route /rooms/{key} --route /rooms/all/{key} --route /v/
     --route /caf%C3%A9/{table} --key header:X-Room --key query:room --key cookie:sid --key header:Authorization";
 
 /// The target and the header lines of each request, separated by ` | `. A request without a host gets `host: default.example`.
-/// Released lists contain these requests, so only add to them.
+/// `places.txt` has a line for each.
 const REQUESTS: &[&[u8]] = &[
     // --route
     b"/rooms/lobby",
@@ -156,26 +152,24 @@ const REQUESTS: &[&[u8]] = &[
     b"/?room= | authorization: Bearer abc | cookie: sid=abc",
 ];
 
-pub(super) async fn lists(programs: &Programs) -> Lists {
-    let cluster = Cluster::steady().etcd(0).programs(std::slice::from_ref(programs)).start().await;
-    let user = User::new(programs, &cluster.addrs());
+/// Goal: no key moves to another place. Method: send [`REQUESTS`], and compare with the responses of 6167c3c.
+#[tokio::test(flavor = "multi_thread")]
+async fn every_request_keeps_its_key_and_place() {
+    let cluster = Cluster::steady().etcd(0).start().await;
+    let user = User::new(&Programs::default(), &cluster.addrs());
     let mut apps = Apps::new(cluster.directory(), &format!("--metasrv {}", cluster.addrs()[0]));
-    apps.programs = programs.clone();
-    apps.write("echo.py", include_str!("echo.py"));
-    let public = format!("127.0.0.1:{}", free_port());
+    apps.write("echo.py", include_str!("compat_places/echo.py"));
     let sidecars = [
-        format!("--keyspace hashed {SOURCES} --key host --public-addr {public}"),
+        format!("--keyspace hashed {SOURCES} --key host"),
         format!("--keyspace ranged {SOURCES} --key header:Host --no-hooks"),
-        "--keyspace single --key host --while-owner".to_owned(),
     ]
     .map(|flags| apps.spawn_command(&flags, &["python3", "echo.py"]));
     // The keyspaces are created in turn, so that their regions always get the same ids.
-    let keyspaces = ["hashed --hash --regions 4", "ranged --range --at m", "single --hash --regions 1"];
-    for (sidecar, keyspace) in sidecars.iter().zip(keyspaces) {
+    for (sidecar, keyspace) in sidecars.iter().zip(["hashed --hash --regions 4", "ranged --range --at m"]) {
         sidecar.process.wait_for_log("the sidecar has joined").await;
         user.metactl(&format!("keyspace create {keyspace} --wait --yes")).await;
     }
-    let [hashed, ranged, single] = sidecars.each_ref().map(|sidecar| sidecar.addr.as_str());
+    let [hashed, ranged] = sidecars.each_ref().map(|sidecar| sidecar.addr.as_str());
 
     let mut places = BTreeSet::new();
     for request in REQUESTS {
@@ -184,33 +178,10 @@ pub(super) async fn lists(programs: &Programs) -> Lists {
         let hash = describe(send(hashed, request).await, |place| format!("hash {place}"));
         places.insert(format!("GET {} => {key}, {hash}", request.escape_ascii()));
     }
-
-    let mut modes = BTreeSet::new();
-    let proxied = b"/ | host: Shop.Example:8080 | x-forwarded-for: 127.0.0.2 | x-forwarded-proto: https | metasrv-epoch: 99";
-    for (mode, addr) in
-        [("--addr", hashed), ("--public-addr", &public), ("--no-hooks", ranged), ("--while-owner", single)]
-    {
-        let echo = send(addr, proxied).await.unwrap_or_else(|status| panic!("{mode}: status {status}"));
-        for name in [
-            "host",
-            "x-forwarded-for",
-            "x-forwarded-proto",
-            "metasrv-region",
-            "metasrv-epoch",
-            "metasrv-place",
-        ] {
-            modes.insert(format!("{mode}: the header {name} has {}", echo["headers"][name]));
-        }
-        let variables = echo["variables"].as_object().expect("the variables");
-        let set = variables.iter().filter(|(_, value)| !value.is_null());
-        modes.extend(set.map(|(name, value)| format!("{mode}: the variable {name} has {value}")));
-        let hooks = echo["hooks"].as_array().expect("the hooks");
-        for hook in ["GET /metasrv/v1/ping", "POST /metasrv/v1/ping", "POST /metasrv/v1/open"] {
-            let verb = if hooks.contains(&hook.into()) { "calls" } else { "does not call" };
-            modes.insert(format!("{mode}: the sidecar {verb} {hook}"));
-        }
-    }
-    Lists::from([("places.txt", places), ("modes.txt", modes)])
+    let released: BTreeSet<String> =
+        include_str!("../compat/6167c3c/lists/places.txt").lines().map(str::to_owned).collect();
+    let changed: Vec<&String> = released.symmetric_difference(&places).collect();
+    assert!(changed.is_empty(), "these lines differ from places.txt: {changed:#?}");
 }
 
 fn describe(response: Result<Value, u16>, show: impl Fn(&str) -> String) -> String {

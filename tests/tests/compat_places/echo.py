@@ -1,10 +1,8 @@
-"""An application that responds with a request's headers, its own variables, and the hooks that it has received."""
+"""An application that responds with a request's headers."""
 
 import json
 import os
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-
-HOOKS: set[str] = set()
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -13,12 +11,8 @@ class Handler(BaseHTTPRequestHandler):
     def serve(self) -> None:
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         body = b""
-        if self.path.startswith("/metasrv/"):
-            HOOKS.add(f"{self.command} {self.path}")
-        else:
-            headers = {name.lower(): value for name, value in self.headers.items()}
-            variables = {name: os.environ.get(name) for name in ("METASRV_REGION", "METASRV_EPOCH")}
-            body = json.dumps({"headers": headers, "variables": variables, "hooks": sorted(HOOKS)}).encode()
+        if not self.path.startswith("/metasrv/"):
+            body = json.dumps({"headers": {name.lower(): value for name, value in self.headers.items()}}).encode()
         self.send_response_only(200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()

@@ -1,12 +1,13 @@
-//! Builds `bundles.txt`: the files that `metactl init` and the later commands write, and the names of the settings in them.
+//! Writes the archive of the directory that `metactl init` and the later commands write.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 
+use super::disk::pack;
 use crate::binaries::Programs;
 
 /// Commands that write a directory `cluster` with every kind of bundle.
-pub const COMMANDS: [&str; 6] = [
+const COMMANDS: [&str; 6] = [
     "metactl init --hosts db1,db2,db3 --storage s3://bucket/prefix --storage-endpoint https://127.0.0.1:1 --valid-for 3650d",
     "metactl host add db4",
     "metactl host replace db3 --with db5",
@@ -29,22 +30,11 @@ pub fn files(top: &Path) -> BTreeMap<String, String> {
     found
 }
 
-pub(super) async fn items(programs: &Programs) -> BTreeSet<String> {
-    let (home, mut items) = (tempfile::tempdir().expect("a directory"), BTreeSet::new());
-    for line in COMMANDS.into_iter().chain([
-        "metactl host update",
-        "metactl cert renew",
-        "metactl install cluster/clients/admin",
-    ]) {
+/// Writes the archive, with the bundles in `cluster`.
+pub async fn write(programs: &Programs, archive: &Path) {
+    let home = tempfile::tempdir().expect("a directory");
+    for line in COMMANDS {
         programs.succeed(home.path(), line).await;
     }
-    for (path, text) in files(home.path()) {
-        if path.ends_with(".toml") || path.ends_with(".env") {
-            let settings =
-                text.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once('='));
-            items.extend(settings.map(|(name, _)| format!("{path} sets {}", name.trim())));
-        }
-        items.insert(path);
-    }
-    items
+    pack(archive, home.path(), &["cluster"]).await;
 }
