@@ -1,6 +1,6 @@
 //! [`DataDirectory`]: a datanode's local directory, locked by one process at a time and bound to one metasrv installation.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{Error, ErrorKind, Result, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use metasrv_core::file_system;
 use metasrv_proto::admin::DirectoryLock;
 use rustix::fs::{FlockOperation, flock, fstatfs};
+
+use crate::private_fs;
 
 /// File that holds the kernel's boot id, which changes with each boot.
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
@@ -22,11 +24,12 @@ const LAST_STORAGE_FILE: &str = "last-storage";
 /// [`HeartbeatTaskOptions::directory_lock`](crate::HeartbeatTaskOptions::directory_lock), so that a restart
 /// on the same machine does not wait for the previous process's leases.
 ///
-/// The SDK keeps these files in the directory. The application may add others.
+/// The SDK keeps these files in the directory. The application may add others. New files and directories
+/// are [closed to other users](crate::private_fs).
 ///
 /// | file | content |
 /// | --- | --- |
-/// | `LOCK_FILE` | Locked by the running process. The kernel releases the lock on any exit |
+/// | `LOCK` | Locked by the running process. The kernel releases the lock on any exit |
 /// | `identity` | A random id, written once, as 16 hexadecimal digits |
 /// | `installation` | Id of the metasrv installation that the datanode belongs to, as 16 hexadecimal digits |
 /// | `last-storage` | Id and mount point of the storage that last held the regions |
@@ -49,12 +52,7 @@ impl DataDirectory {
         create_durably(path).map_err(named)?;
         // The lock file is never deleted, because a lock on a replaced file would not exclude other
         // processes.
-        let lock = OpenOptions::new()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .open(path.join(LOCK_FILE))
-            .map_err(named)?;
+        let lock = private_fs::open_append(path.join(LOCK_FILE)).map_err(named)?;
         flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|_| {
             named(Error::new(
                 ErrorKind::ResourceBusy,
@@ -122,13 +120,21 @@ impl DataDirectory {
     /// Returns `None` if the directory is new, or was last used by a version that did not record the storage.
     ///
     /// # Errors
-    /// Fails if the file cannot be read.
+    /// Fails if the file cannot be read, or has other content.
     pub fn last_storage(&self) -> Result<Option<(String, PathBuf)>> {
         let path = self.last_storage_file();
         match std::fs::read_to_string(&path) {
             Ok(text) => {
-                let (id, mount) = text.split_once('\n').unwrap_or((&text, ""));
-                Ok(Some((id.to_owned(), PathBuf::from(mount.strip_suffix('\n').unwrap_or(mount)))))
+                let lines = text.strip_suffix('\n').and_then(|text| text.split_once('\n'));
+                let Some((id, mount)) = lines.filter(|(_, mount)| mount.starts_with('/')) else {
+                    let why = format!(
+                        "{} does not hold a storage id and a mount point, so it is left unchanged. Move it away, or \
+                         give the datanode a directory of its own",
+                        path.display()
+                    );
+                    return Err(Error::new(ErrorKind::InvalidData, why));
+                };
+                Ok(Some((id.to_owned(), PathBuf::from(mount))))
             }
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(Error::new(error.kind(), format!("{}: {error}", path.display()))),
@@ -143,8 +149,9 @@ impl DataDirectory {
     /// Durably records the id and mount point of the storage that holds the regions.
     ///
     /// # Errors
-    /// Fails if the file cannot be read or written.
+    /// Fails if the file cannot be read or written, or has other content.
     pub fn remember_storage(&self, id: &str, mount: &Path) -> Result<()> {
+        let mount = Path::new("/").join(mount);
         if self.last_storage()?.is_some_and(|(last, at)| last == id && at == mount) {
             return Ok(());
         }
@@ -153,11 +160,12 @@ impl DataDirectory {
 
     /// Replaces a file in the directory. A crash leaves either the old content or the new one.
     fn write_atomically(&self, name: &str, text: &str) -> Result<()> {
-        let next = self.path.join(format!("{name}.new"));
-        let mut file = File::create(&next)?;
-        writeln!(file, "{text}")?;
-        file.sync_all()?;
-        std::fs::rename(&next, self.path.join(name))?;
+        let path = self.path.join(name);
+        private_fs::with_draft(
+            &path,
+            |file| writeln!(file, "{text}"),
+            |draft| std::fs::rename(draft, &path),
+        )?;
         File::open(&self.path)?.sync_all()
     }
 }
@@ -165,7 +173,7 @@ impl DataDirectory {
 /// Creates a directory and its parents, and syncs their directory entries. Existing directories are synced
 /// too, because their creator may have died before its own sync.
 pub(crate) fn create_durably(path: &Path) -> Result<()> {
-    std::fs::create_dir_all(path)?;
+    private_fs::create_dir_all(path)?;
     let path = path.canonicalize()?;
     let device = path.metadata()?.dev();
     let is_on_device = |parent: &&Path| parent.metadata().is_ok_and(|found| found.dev() == device);
@@ -210,10 +218,10 @@ fn read_hex_id(directory: &Path, name: &str) -> Result<u64> {
     };
     let parsed = u64::from_str_radix(text.trim(), 16).ok().filter(|_| text.trim().len() == 16);
     parsed.filter(|number| *number != 0).ok_or_else(|| {
+        // The content may be a secret of another program.
         let why = format!(
-            "{} is damaged: expected 16 hexadecimal digits, but found {:?}",
-            path.display(),
-            text.trim()
+            "{} is damaged, or belongs to another program: expected 16 hexadecimal digits",
+            path.display()
         );
         Error::new(ErrorKind::InvalidData, why)
     })

@@ -119,8 +119,11 @@ mod instructions;
 #[doc(hidden)]
 pub mod internal;
 mod lease;
+#[cfg(feature = "process")]
+mod logging;
 mod mutex;
 mod open_request;
+pub mod private_fs;
 mod region_server;
 mod response_handler;
 pub mod shard;
@@ -150,6 +153,8 @@ pub use lease::region_lease::RegionLeaseHandle;
 pub use lease::requests::{RequestKind, TrackedRequest};
 pub use lease::write_guard::{NotWritable, WriteGuard};
 pub use lease::write_health::WriteHealth;
+#[cfg(feature = "process")]
+pub use logging::log_to_stderr;
 pub use metasrv_client::{
     self as client, CallError, ClientError, ClientTls, MetaClient, MetaClientConfig, NodeInfo, Role, Route,
     RouteCache, Router, proto, tls,

@@ -18,6 +18,7 @@ use std::time::UNIX_EPOCH;
 use rustix::fs::{Mode, OFlags};
 
 use crate::directory::{boot_id, create_durably, is_local};
+use crate::private_fs;
 use crate::region_server::Storage;
 
 /// Name of the file that holds the id.
@@ -163,27 +164,17 @@ fn parse(bytes: &[u8]) -> Option<IdFileContent> {
 /// Creates the file, unless another process does so first. No reader sees a partial file.
 fn create(directory: &Path) -> Result<()> {
     create_durably(directory)?;
-    let draft = directory.join(format!("{FILE}.{:016x}.new", rand::random::<u64>()));
-    let linked = File::create_new(&draft).and_then(|mut file| {
+    private_fs::publish(directory.join(FILE), |file| {
         let FileId { inode, birth } = FileId::from_metadata(&file.metadata()?);
-        file.write_all(format!("{:032x}\n{inode}-{birth}\n", rand::random::<u128>()).as_bytes())?;
-        file.sync_all()?;
-        // Unlike a rename, a link fails if the name exists.
-        match std::fs::hard_link(&draft, directory.join(FILE)) {
-            Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
-            Ok(()) | Err(_) => Ok(()),
-        }
-    });
-    // Ignoring a failure is safe, because a leftover temporary file is never read.
-    let _ = std::fs::remove_file(&draft);
-    linked
+        file.write_all(format!("{:032x}\n{inode}-{birth}\n", rand::random::<u128>()).as_bytes())
+    })
 }
 
 fn damaged_file_error(path: &Path) -> Error {
     let path = path.display();
     let message = format!(
-        "{path} does not hold a storage id (32 hexadecimal digits, or `name ID`). `metactl node list -o json` shows the id that the \
-         datanodes of this storage reported. Restore it with: echo ID > {path}"
+        "{path} does not hold a storage id (32 hexadecimal digits, or `name ID`). If it belongs to another program, \
+         use another directory. Otherwise write the id into it again, which `metactl node list -o json` shows"
     );
     Error::new(ErrorKind::InvalidData, message)
 }
@@ -258,7 +249,7 @@ mod tests {
             std::fs::write(&path, &bytes).unwrap();
             let error = StorageId::open(place.path()).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::InvalidData, "{bytes:?}");
-            assert!(error.to_string().contains(&format!("echo ID > {}", path.display())), "{error}");
+            assert!(error.to_string().starts_with(&format!("{} does not hold", path.display())), "{error}");
             assert_eq!(std::fs::read(&path).unwrap(), bytes);
         }
         std::fs::remove_file(&path).unwrap();

@@ -37,6 +37,8 @@ rooms: dict[str, Room] = {}
 
 
 def connect() -> sqlite3.Connection:
+    with suppress(FileExistsError):
+        Path(DATABASE).touch(0o600, exist_ok=False)  # SQLite would create a file that every user can read.
     database = sqlite3.connect(DATABASE)
     database.execute("CREATE TABLE IF NOT EXISTS rooms (name TEXT PRIMARY KEY, place TEXT, epoch INT, history TEXT)")
     return database

@@ -11,6 +11,7 @@ import json
 import os
 import re
 import secrets
+import stat
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -39,11 +40,28 @@ def sync(path: Path) -> None:
         os.close(descriptor)
 
 
+def mode_in(folder: Path) -> int:
+    """Returns the mode for a new directory: its owner's alone, unless `folder` is setgid and writable by its group."""
+    shared = stat.S_ISGID | stat.S_IWGRP
+    return 0o2770 if folder.stat().st_mode & shared == shared else 0o700
+
+
+def make_directory(path: Path) -> None:
+    if not path.parent.exists():
+        make_directory(path.parent)
+    mode = mode_in(path.parent)
+    with contextlib.suppress(FileExistsError):
+        path.mkdir(mode)
+        path.chmod(mode)  # The umask may have removed the group's access.
+
+
 @contextlib.contextmanager
 def draft_in(folder: Path) -> Iterator[Path]:
-    """Yields a temporary name, under which a file is written before it is linked to its real name."""
-    draft = folder / f"draft-{secrets.token_hex(8)}"
+    """Yields an empty file with a temporary name, which is written before it is linked to its real name."""
+    draft, mode = folder / f"draft-{secrets.token_hex(8)}", mode_in(folder) & 0o666
+    draft.touch(mode, exist_ok=False)
     try:
+        draft.chmod(mode)
         yield draft
     finally:
         draft.unlink(missing_ok=True)
@@ -56,10 +74,9 @@ def storage_id(directory: Path) -> str:
     """
     if directory.is_file():
         raise OSError(f"{directory} is a file, perhaps from an earlier version of this example. Use a directory")
-    (directory / "regions").mkdir(parents=True, exist_ok=True)
+    make_directory(directory / "regions")
     file = directory / "storage"
     with draft_in(directory) as draft, contextlib.suppress(FileExistsError):
-        draft.touch()
         draft.write_text(f"{secrets.token_hex(16)} {draft.stat().st_ino}\n")
         sync(draft)
         os.link(draft, file)
@@ -67,7 +84,7 @@ def storage_id(directory: Path) -> str:
     sync(directory / "..")
     found = re.fullmatch(r"([0-9a-f]{32})(?: (\d+))?\s*", file.read_text(errors="replace"))
     if not found:
-        raise OSError(f"{file} is damaged. `metactl node list -o json` shows the id; restore it with: echo ID > {file}")
+        raise OSError(f"{file} is damaged. Write the id into it again, which `metactl node list -o json` shows")
     # A copy of the directory lacks later writes. Its file has another inode, and so it gets another id.
     inode = str(file.stat().st_ino)
     return found[1] if found[2] in (None, inode) else f"{found[1]}-copy-{inode}"
@@ -97,7 +114,7 @@ class Log:
 
         On return, older writers are refused, and all their acknowledged pairs were read.
         """
-        self.folder.mkdir(exist_ok=True)
+        make_directory(self.folder)
         sync(self.folder.parent)
         last = max((int(file.name) for file in self.folder.iterdir() if file.name.isdigit()), default=0)
         self.catch_up()

@@ -10,13 +10,17 @@ use std::fs::{File, OpenOptions};
 use std::io::{Error, ErrorKind, Read as _, Result, Write as _};
 use std::path::{Path, PathBuf};
 
-use datanode::{Epoch, RegionId};
+use datanode::{Epoch, RegionId, private_fs};
 
 use super::io_hooks::before;
 use super::segment::open_readable;
+use super::storage::check_own_file;
 
 /// Name of the folder in the shared directory that holds the markers.
 pub const FOLDER: &str = "led";
+
+/// Number of digits in a marker. A newline follows them.
+const DIGITS: usize = 20;
 
 /// Access to the file that stores the epoch of a region's latest leader.
 #[derive(Clone, Debug)]
@@ -52,13 +56,14 @@ impl EpochMarker {
     /// Records `epoch` durably in the marker. The epoch's segment must be durable already.
     ///
     /// # Errors
-    /// The marker cannot be written or synced.
+    /// The marker cannot be written or synced, or another file has its name.
     pub fn record_epoch(&self, epoch: Epoch) -> Result<()> {
         before("write the marker", &self.path)?;
         let named = |error: Error| Error::new(error.kind(), format!("{}: {error}", self.path.display()));
+        check_own_file(&self.path, 64, is_marker).map_err(named)?;
         // Overwrite in place at a fixed width. The file's length and name do not change, so one sync is
         // enough.
-        let text = format!("{:020}\n", epoch.0);
+        let text = format!("{:0DIGITS$}\n", epoch.0);
         match OpenOptions::new().write(true).open(&self.path) {
             Ok(mut file) => file.write_all(text.as_bytes()).and_then(|()| file.sync_data()).map_err(named),
             Err(error) if error.kind() == ErrorKind::NotFound => self.create_file(&text).map_err(named),
@@ -67,14 +72,23 @@ impl EpochMarker {
     }
 
     fn create_file(&self, text: &str) -> Result<()> {
-        match std::fs::create_dir(&self.folder) {
-            Ok(()) => self.folder.parent().map_or(Ok(()), |shared| File::open(shared)?.sync_all())?,
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-            Err(error) => return Err(error),
+        if private_fs::create_dir(&self.folder)? {
+            self.folder.parent().map_or(Ok(()), |shared| File::open(shared)?.sync_all())?;
         }
-        let mut file = File::create(&self.path)?;
+        // Another datanode may create the marker at the same time. Both then write in place.
+        private_fs::open_append(&self.path)?;
+        let mut file = OpenOptions::new().write(true).open(&self.path)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
         File::open(&self.folder)?.sync_all()
     }
+}
+
+/// Returns whether `bytes` are a marker, which a crash may have torn or zeroed.
+fn is_marker(bytes: &[u8]) -> bool {
+    let (digits, end) = bytes.split_at(bytes.len().min(DIGITS));
+    // No epoch has as many digits as a marker.
+    matches!(digits, [] | [b'0' | 0, ..])
+        && digits.iter().all(|byte| byte.is_ascii_digit() || *byte == 0)
+        && matches!(end, [] | [b'\n' | 0])
 }

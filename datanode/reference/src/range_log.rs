@@ -10,14 +10,15 @@
 //! Several processes may append at once, and a crash may tear a line. So each append begins with a newline,
 //! and a reader skips lines with a wrong checksum.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{BufRead as _, BufReader, Error, ErrorKind, Result, Write as _};
 use std::path::{Path, PathBuf};
 
-use datanode::{Epoch, KeyRange, RegionId};
+use datanode::{Epoch, KeyRange, RegionId, private_fs};
 
 use super::io_hooks::before;
 use super::segment::open_readable;
+use super::storage::check_own_file;
 
 /// Name of the folder in the shared directory that holds the range logs.
 pub const FOLDER: &str = "ranges";
@@ -48,11 +49,9 @@ impl RangeLog {
         let append = || {
             before("record the range", &self.path)?;
             let folder = self.shared.join(FOLDER);
-            match std::fs::create_dir(&folder) {
-                Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
-                Ok(()) | Err(_) => {}
-            }
-            let mut file = OpenOptions::new().create(true).append(true).open(&self.path)?;
+            private_fs::create_dir(&folder)?;
+            check_own_file(&self.path, 256, starts_like_a_log)?;
+            let mut file = private_fs::open_append(&self.path)?;
             // The names are synced before the first line, so a file with content is known to have a durable
             // name.
             if file.metadata()?.len() == 0 {
@@ -89,6 +88,15 @@ impl RangeLog {
         }
         Ok(records)
     }
+}
+
+/// Returns whether a file's first bytes are those of a record, which a crash may have torn or zeroed.
+fn starts_like_a_log(bytes: &[u8]) -> bool {
+    let blank = bytes.iter().take_while(|byte| matches!(byte, b'\n' | 0)).count();
+    matches!(
+        bytes.split_at(blank),
+        (_, []) | ([.., b'\n'], [b'1'..=b'9'] | [b'1'..=b'9', b' ' | b'\n' | 0, ..])
+    )
 }
 
 fn encode(epoch: Epoch, range: &KeyRange) -> String {
@@ -145,7 +153,7 @@ mod tests {
         for cut in 0..torn.len() {
             let log = RangeLog::new(place.path(), RegionId(cut as u64));
             log.append(Epoch(1), &range(b"")).unwrap();
-            let mut file = OpenOptions::new().append(true).open(&log.path).unwrap();
+            let mut file = private_fs::open_append(&log.path).unwrap();
             file.write_all(&torn.as_bytes()[..cut]).unwrap();
             log.append(Epoch(3), &range(b"m")).unwrap();
             assert_eq!(

@@ -21,7 +21,7 @@ use std::mem::MaybeUninit;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use datanode::{Epoch, RegionId};
+use datanode::{Epoch, RegionId, private_fs};
 use rustix::fs::{Mode, OFlags, RawDir};
 use rustix::io::Errno;
 
@@ -30,6 +30,9 @@ use super::record::{self, Header, Put, Record, Seal};
 
 /// Size of the buffer for listing a directory, enough for the names of 680 segments.
 const LISTING_BUFFER_BYTES: usize = 32 << 10;
+
+/// Number of digits in the name of a segment.
+const EPOCH_DIGITS: usize = 20;
 
 /// Access to the segment files of one region.
 #[derive(Clone, Debug)]
@@ -157,6 +160,7 @@ impl Segments {
                 entry => entry?,
             };
             let digits = entry.file_name().to_str().ok().and_then(|name| name.strip_suffix(".log"));
+            let digits = digits.filter(|digits| digits.len() == EPOCH_DIGITS);
             if let Some(epoch) = digits.and_then(|digits| digits.parse().ok()) {
                 take(Epoch(epoch));
             }
@@ -174,29 +178,14 @@ impl Segments {
         before("claim", &path)?;
         if !path.exists() {
             self.make_directory()?;
-            let own = format!("{:020}.{:016x}.new", header.epoch.0, header.owner.directory);
-            let own = self.directory.join(own);
-            let linked = self.write_header(&own, header).and_then(|()| std::fs::hard_link(&own, &path));
-            // Remove the temporary file after a failure too, such as a full disk.
-            let removed = std::fs::remove_file(&own);
-            match linked {
-                Err(error) if error.kind() != ErrorKind::AlreadyExists => {
-                    return Err(Error::new(error.kind(), format!("{}: {error}", path.display())));
-                }
-                // The segment exists now. Its header shows whether this node or another one created it.
-                Ok(()) | Err(_) => removed?,
-            }
+            // The segment's header then shows whether this node or another one created it.
+            private_fs::publish(&path, |file| file.write_all(&Record::Header(header).frame()))
+                .map_err(|error| Error::new(error.kind(), format!("{}: {error}", path.display())))?;
         }
         before("sync the claim", &path)?;
         // Sync even if the segment existed: the process that created it may have died before syncing.
         File::open(&self.directory)?.sync_all()?;
         Ok(self.read_head(header.epoch)?.header)
-    }
-
-    fn write_header(&self, own: &Path, header: Header) -> Result<()> {
-        let mut file = File::create(own)?;
-        file.write_all(&Record::Header(header).frame())?;
-        file.sync_all()
     }
 
     /// Returns the directory that holds the region's segments.
@@ -205,11 +194,8 @@ impl Segments {
     }
 
     fn make_directory(&self) -> Result<()> {
-        match std::fs::create_dir(&self.directory) {
-            Ok(()) => self.directory.parent().map_or(Ok(()), |shared| File::open(shared)?.sync_all()),
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
-            Err(error) => Err(error),
-        }
+        let is_new = private_fs::create_dir(&self.directory)?;
+        self.directory.parent().filter(|_| is_new).map_or(Ok(()), |shared| File::open(shared)?.sync_all())
     }
 
     /// Syncs the segment of `epoch` to disk, regardless of which node wrote it. Does nothing for epoch 0.
@@ -415,7 +401,7 @@ impl Segments {
     }
 
     fn path(&self, epoch: Epoch) -> PathBuf {
-        self.directory.join(format!("{:020}.log", epoch.0))
+        self.directory.join(format!("{:0EPOCH_DIGITS$}.log", epoch.0))
     }
 }
 
@@ -431,7 +417,7 @@ mod tests {
         std::fs::create_dir(segments.folder()).unwrap();
         // Create more segments than fit in the listing buffer.
         let epochs: Vec<Epoch> = (1..=2_000).rev().map(Epoch).collect();
-        let others = ["00000000000000003000.0000000000000001.new", "notes.log", "3000"];
+        let others = ["00000000000000003000.0000000000000001.new", "notes.log", "3000", "3000.log"];
         let paths = epochs.iter().map(|epoch| segments.path(*epoch));
         for path in paths.chain(others.map(|name| segments.folder().join(name))) {
             File::create(path).unwrap();

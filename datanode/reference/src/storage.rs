@@ -19,11 +19,13 @@
 //! for a new storage.
 
 use std::fs::File;
-use std::io::{Error, ErrorKind, Result, Write as _};
+use std::io::{Error, ErrorKind, Read as _, Result, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use datanode::{DataDirectory, Storage, StorageId, StorageOrigin, is_local};
+use datanode::{DataDirectory, Storage, StorageId, StorageOrigin, is_local, private_fs};
+
+use super::segment::open_readable;
 
 /// Name of the file that holds the id of the owning metasrv installation.
 const INSTALLATION_FILE: &str = "installation";
@@ -129,14 +131,16 @@ impl StorageDirectory {
         let found = match std::fs::read_to_string(&file) {
             Ok(found) => found,
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                publish(&self.path, INSTALLATION_FILE, |file| writeln!(file, "{wanted}"))?;
+                private_fs::publish(&file, |file| writeln!(file, "{wanted}"))?;
+                // Sync even if another process created the file: it may have died before syncing.
+                File::open(&self.path)?.sync_all()?;
                 std::fs::read_to_string(&file)?
             }
             Err(error) => return Err(error),
         };
         if found.trim() == wanted {
             // The folder shows that the file has existed, also if no region belongs to a keyspace.
-            return std::fs::create_dir_all(self.path.join(CATALOG_FOLDER));
+            return private_fs::create_dir_all(self.path.join(CATALOG_FOLDER));
         }
         let why = format!(
             "{} holds regions of installation {}, but this datanode belongs to installation {wanted}. Give \
@@ -187,8 +191,8 @@ impl StorageDirectory {
     /// The file cannot be created or synced.
     pub fn add_to_catalog(&self, entry: &str) -> Result<()> {
         let folder = self.path.join(CATALOG_FOLDER);
-        std::fs::create_dir_all(&folder)?;
-        let file = File::options().create(true).append(true).open(folder.join(entry))?;
+        private_fs::create_dir(&folder)?;
+        let file = private_fs::open_append(folder.join(entry))?;
         [file, File::open(folder)?, File::open(&self.path)?].iter().try_for_each(File::sync_all)
     }
 
@@ -214,6 +218,29 @@ impl StorageDirectory {
     }
 }
 
+/// Checks that a datanode may change `path` in place: it is missing, or is a regular file whose first `limit` bytes pass
+/// `is_own`.
+///
+/// # Errors
+/// The file belongs to someone else, or cannot be read.
+pub fn check_own_file(path: &Path, limit: u64, is_own: impl FnOnce(&[u8]) -> bool) -> Result<()> {
+    let is_file = match path.symlink_metadata() {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        found => found?.is_file(),
+    };
+    let read = |file: File| {
+        let mut bytes = Vec::new();
+        file.take(limit).read_to_end(&mut bytes).map(|_| bytes)
+    };
+    if is_file && is_own(&open_readable(path).and_then(read)?) {
+        return Ok(());
+    }
+    Err(Error::other(
+        "no datanode has written this file, so it is left unchanged. Move it away, or give --shared a directory of \
+         its own",
+    ))
+}
+
 /// Returns the identity of the storage at this path, or `None` if it has none yet.
 fn read_identity(path: &Path) -> Result<Option<StorageId>> {
     StorageId::read(path).map_err(|error| match error.kind() {
@@ -226,25 +253,6 @@ fn read_identity(path: &Path) -> Result<Option<StorageId>> {
         }
         _ => error,
     })
-}
-
-/// Creates the file `name` atomically with its full content, unless it exists already.
-fn publish(folder: &Path, name: &str, write: impl FnOnce(&mut File) -> Result<()>) -> Result<()> {
-    let own = folder.join(format!("{name}.{:016x}.new", rand::random::<u64>()));
-    let written = File::create_new(&own).and_then(|mut file| {
-        write(&mut file)?;
-        file.sync_all()?;
-        // Unlike a rename, the link fails if the name is taken.
-        match std::fs::hard_link(&own, folder.join(name)) {
-            Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
-            Ok(()) | Err(_) => Ok(()),
-        }
-    });
-    // A leftover temporary file is harmless.
-    let _ = std::fs::remove_file(&own);
-    written?;
-    // Sync even if another process created the file: it may have died before syncing.
-    File::open(folder)?.sync_all()
 }
 
 /// Returns the highest ancestor of `path`, or `path` itself, that is on the same file system.
@@ -264,7 +272,13 @@ fn mount_point(path: &Path) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
+    use datanode::{Epoch, KeyRange, RegionId};
+
     use super::*;
+    use crate::marker::EpochMarker;
+    use crate::range_log::RangeLog;
+    use crate::record::{Header, Owner};
+    use crate::segment::Segments;
 
     fn make(path: &Path) -> Result<StorageId> {
         StorageId::open(path)
@@ -352,5 +366,82 @@ mod tests {
         data.remember_storage("0123", &mount_point(&mount)).unwrap();
         let reopened = StorageDirectory::open(&shared, &data).unwrap();
         assert_eq!(data.last_storage().unwrap(), Some((reopened.id, mount_point(&mount))));
+    }
+
+    /// Does what a datanode does when it starts, checks its storage, and opens region 1 under epoch 1.
+    fn use_directories(place: &Path) -> Result<()> {
+        let (shared, region, epoch) = (place.join("shared"), RegionId(1), Epoch(1));
+        let data = DataDirectory::open(place.join("data"))?;
+        data.remember(7)?;
+        let storage = StorageDirectory::open(&shared, &data)?;
+        storage.bind_installation(7)?;
+        storage.add_to_catalog("1-name-1-users")?;
+        (0..10).try_for_each(|_| crate::check_file::write(&shared, 1))?;
+        let owner = Owner { node: 1, directory: data.identity() };
+        let segments = Segments::new(&shared, region);
+        segments.claim(Header { region, epoch, owner })?;
+        EpochMarker::new(&shared, region).record_epoch(epoch)?;
+        RangeLog::new(&shared, region).append(epoch, &KeyRange::default())
+    }
+
+    /// Puts each kind of foreign file, or a link to it, at each name that a datanode uses.
+    #[test]
+    fn a_foreign_file_with_one_of_our_names_is_never_changed() {
+        let unwritten =
+            ["data/LOCK", "data/identity.new", "data/last-storage.new", "shared/catalog/1-name-1-users"];
+        let written = [
+            "data/identity",
+            "data/installation",
+            "data/last-storage",
+            "shared/storage",
+            "shared/installation",
+            "shared/1",
+            "shared/1/00000000000000000001.log",
+            "shared/led/1",
+            "shared/ranges/1",
+            "shared/checks/1",
+        ];
+        let contents: [&[u8]; 5] =
+            [b"1815\n", b"1 apple\n2 pears\n", b"\n\nnotes\n", b"\0\0\x01\xff", &[b'x'; 1 << 16]];
+        for name in unwritten.into_iter().chain(written) {
+            for (content, is_link) in
+                contents.map(|content| (content, false)).into_iter().chain([(contents[0], true)])
+            {
+                let place = tempfile::tempdir().unwrap();
+                let path = place.path().join(name);
+                std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+                if is_link {
+                    std::os::unix::fs::symlink(place.path().join("elsewhere"), &path).unwrap();
+                }
+                std::fs::write(&path, content).unwrap();
+                let used = use_directories(place.path());
+                assert_eq!(used.is_ok(), unwritten.contains(&name), "{name}: {used:?}");
+                assert!(std::fs::read(&path).unwrap() == content && path.is_symlink() == is_link, "{name}");
+            }
+        }
+    }
+
+    /// Cuts each file that is changed in place at every length, and also replaces its content with zeros.
+    #[test]
+    fn what_a_crash_leaves_is_not_foreign() {
+        let place = tempfile::tempdir().unwrap();
+        use_directories(place.path()).unwrap();
+        let shared = place.path().join("shared");
+        let write = |name| match name {
+            "led/1" => EpochMarker::new(&shared, RegionId(1)).record_epoch(Epoch(2)),
+            "ranges/1" => RangeLog::new(&shared, RegionId(1)).append(Epoch(2), &KeyRange::default()),
+            _ => crate::check_file::write(&shared, 1),
+        };
+        for name in ["led/1", "ranges/1", "checks/1"] {
+            let whole = std::fs::read(shared.join(name)).unwrap();
+            for length in 0..=whole.len().min(21) {
+                for left in [whole[..length].to_vec(), vec![0; length]] {
+                    std::fs::write(shared.join(name), &left).unwrap();
+                    write(name)
+                        .and_then(|()| write(name))
+                        .unwrap_or_else(|error| panic!("{left:?}: {error}"));
+                }
+            }
+        }
     }
 }

@@ -6,11 +6,11 @@
 //! checker can join the lines of one process and epoch into one interval. For each region, the intervals of
 //! different processes must not overlap.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{Result, Write as _};
 use std::path::Path;
 
-use datanode::{BootTime, Epoch, RegionId};
+use datanode::{BootTime, Epoch, RegionId, private_fs};
 
 /// The log file of `--write-intervals`. Several processes may append to the same file.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ impl WriteIntervals {
     /// # Errors
     /// The file cannot be opened.
     pub fn open(path: &Path, node: u64) -> Result<WriteIntervals> {
-        let file = OpenOptions::new().create(true).append(true).open(path)?;
+        let file = private_fs::open_append(path)?;
         Ok(WriteIntervals { file, node })
     }
 

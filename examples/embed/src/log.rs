@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 
 use datanode::fencing::{Pauses, Point, Process};
 use datanode::prelude::*;
-use datanode::{OpenRequest, StorageId};
+use datanode::{OpenRequest, StorageId, private_fs};
 
 /// How often an append may lose the race for the next number before it fails.
 const MAX_ATTEMPTS: usize = 10_000;
@@ -81,11 +81,11 @@ impl<S: State> Logs<S> {
         if let Some(original) = &id.copy_of {
             let file = directory.join("storage").display().to_string();
             eprintln!(
-                "warning: this directory is a copy. If it replaces the original: echo {original} > {file}"
+                "warning: this directory is a copy. If it replaces the original, write {original} into {file}"
             );
         }
         for folder in ["regions", "opened"] {
-            fs::create_dir_all(directory.join(folder))?;
+            private_fs::create_dir_all(directory.join(folder))?;
         }
         sync(directory)?;
         Ok(Logs { directory: directory.to_owned(), id, process, open: Mutex::default() })
@@ -185,7 +185,7 @@ impl<S: State> Log<S> {
     }
 
     fn raise(&mut self, request: &OpenRequest, epoch: Epoch, process: u64) -> Result<(), Error> {
-        fs::create_dir_all(&self.folder)?;
+        private_fs::create_dir_all(&self.folder)?;
         sync(&self.folder.join(".."))?;
         self.check_complete(request.loss_accepted)?;
         // An installation of 0 means "unknown".
@@ -200,7 +200,7 @@ impl<S: State> Log<S> {
             if owner.epoch < epoch || is_free { Ok(()) } else { Err(Error::Fenced(owner.epoch)) }
         })?;
         self.process.pauses.reach_blocking(Point::AfterRaise);
-        File::create(&self.marker)?;
+        private_fs::open_append(&self.marker)?;
         Ok(sync(&self.marker.with_file_name("."))?)
     }
 
@@ -274,8 +274,9 @@ struct Draft(PathBuf);
 
 impl Draft {
     fn new(folder: &Path, entry: &str) -> io::Result<Draft> {
-        let draft = Draft(folder.join(format!("draft-{}", datanode::new_incarnation().nonce)));
-        let mut file = File::create_new(&draft.0)?;
+        let path = folder.join(format!("draft-{}", datanode::new_incarnation().nonce));
+        let mut file = private_fs::create_new(&path)?;
+        let draft = Draft(path);
         file.write_all(entry.as_bytes())?;
         file.sync_all().map(|()| draft)
     }

@@ -56,7 +56,7 @@ async fn a_region_is_opened_closed_and_opened_again_also_while_its_file_is_in_us
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_storage_check_keeps_one_small_file_and_fails_on_a_full_or_replaced_disk() {
+async fn the_storage_check_keeps_one_small_file_and_fails_on_a_replaced_disk() {
     let place = tempfile::tempdir().unwrap();
     let (regions, shared) = (regions(place.path(), 7), place.path().join("shared"));
     let (check, file) = (regions.abilities().storage_check.unwrap(), shared.join("checks/7"));
@@ -69,10 +69,9 @@ async fn the_storage_check_keeps_one_small_file_and_fails_on_a_full_or_replaced_
     crate::inspect::inspect(&crate::inspect::InspectOptions::new(&shared), &mut printed).unwrap();
     assert!(printed.is_empty());
 
-    std::fs::remove_file(&file).unwrap();
-    std::os::unix::fs::symlink("/dev/full", &file).unwrap();
-    let full = check.check_storage().await.unwrap_err().message;
-    assert!(full.contains("checks/7") && full.contains("No space left"), "{full}");
+    std::fs::write(&file, "notes").unwrap();
+    let failed = check.check_storage().await.unwrap_err().message;
+    assert!(failed.contains("checks/7") && failed.contains("left unchanged"), "{failed}");
 
     std::fs::remove_dir_all(&shared).unwrap();
     std::fs::create_dir(&shared).unwrap();
@@ -80,26 +79,25 @@ async fn the_storage_check_keeps_one_small_file_and_fails_on_a_full_or_replaced_
     assert_eq!(std::fs::read_dir(&shared).unwrap().count(), 0);
 }
 
-/// Opening a FIFO for writing blocks until it has a reader, as a hung disk would. The pool has two
-/// threads, so a second blocked check would starve the open.
+/// The first check blocks until it is released, as on a hung disk. The pool has two threads, so a second blocked
+/// check would starve the open.
 #[test]
 fn abandoned_storage_checks_hold_one_thread() {
-    use rustix::fs::{CWD, FileType, Mode, OFlags, mknodat};
     let place = tempfile::tempdir().unwrap();
-    let (regions, file) = (regions(place.path(), 1), place.path().join("shared/checks/1"));
-    std::fs::create_dir(file.parent().unwrap()).unwrap();
-    mknodat(CWD, &file, FileType::Fifo, Mode::RWXU, 0).unwrap();
+    let regions = regions(place.path(), 1);
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_time().max_blocking_threads(2).build().unwrap();
     let (opened, checked) = runtime.block_on(async {
         let (short, long) = (Duration::from_millis(20), Duration::from_secs(20));
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        let hung = run_blocking(&regions.check_permit, move || Ok(released.recv().is_ok()));
+        assert!(tokio::time::timeout(short, hung).await.is_err());
         for _ in 0..5 {
             assert!(tokio::time::timeout(short, regions.check_storage()).await.is_err());
         }
         let open = regions.open(RegionId(1), OpenOptions::leader(Epoch(1)));
         let opened = tokio::time::timeout(long, open).await;
-        let _reader = rustix::fs::open(&file, OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty()).unwrap();
-        std::fs::remove_file(&file).unwrap();
+        drop(release);
         (opened, tokio::time::timeout(long, regions.check_storage()).await)
     });
     assert_eq!((opened, checked), (Ok(Ok(())), Ok(Ok(()))));
