@@ -52,7 +52,9 @@ for unit in metasrv datanode metasrv-etcd; do
     cat "$here/$unit.service" "$here/sandbox.conf" >"$root/usr/lib/systemd/system/$unit.service"
 done
 install -m 644 -t "$root/usr/lib/systemd/system" "$here"/metasrv-snapshot.* "$here"/datanode-sweep.*
-install -D -m 644 -t "$root/etc/metasrv" "$here/metasrv.toml" "$here/datanode.env"
+install -D -m 644 -t "$root/etc/metasrv" "$here/metasrv.toml"
+# This file gets the keys of a bucket. systemd reads it as root.
+install -m 600 -t "$root/etc/metasrv" "$here/datanode.env"
 cp -r "$top/README.md" "$top/CHANGELOG.md" "$top/docs" "$share/doc/metasrv"
 [ ! -d "$site" ] || cp -r "$site" "$share/doc/metasrv/html"
 cp "$top/LICENSE" "$share/doc/metasrv/copyright"
