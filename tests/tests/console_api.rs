@@ -244,7 +244,7 @@ async fn only_a_whole_request_of_an_operator_changes_something() {
             (fields["dry_run"], fields["reason"]) = (dry_run.into(), "it's due".into());
             let (status, answer) = api.act(action, fields).await;
             assert!(status == 200 && answer["would"].is_string() == dry_run, "{action}: {answer}");
-            assert_eq!(answer["command"], format!(r"metactl {words} --reason 'it'\''s due'"));
+            assert_eq!(answer["command"], format!("metactl {words} --reason \"it's due\""));
         }
     }
     let events = on(&cluster, "events --actor ops1 -o json").await.rows();

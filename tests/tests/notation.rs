@@ -309,3 +309,42 @@ async fn keys_without_a_writer_are_marked_after_a_rebalance() {
         .await;
     }
 }
+
+/// Goal: an operator's text forges no line, and controls no terminal. Method: a reason with a line break, an escape
+/// sequence, a C1 control and a bidirectional override, in the replica's log and in each command that shows it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reason_stays_text() {
+    let cluster = cluster().await;
+    let reason = quote("before\nFORGED\u{1b}[2J\u{9b}\u{202e}");
+    for change in
+        ["keyspace create users --hash --wait", "node cordon 2", "balance advise", "failover pause --for 5m"]
+    {
+        let run = shell(&cluster, &format!("metactl {change} --reason {reason}")).await;
+        assert_eq!(run.code, 0, "{change}: {}", run.said);
+    }
+    let mut texts = vec![("the log", cluster.replicas[0].process().wait_for_log("FORGED").await)];
+    let commands = [
+        "logs",
+        "events",
+        "events -o json",
+        "status",
+        "doctor",
+        "balance show",
+        "failover show",
+        "node show 2",
+        "keyspace show users",
+        "history region 1",
+    ];
+    for command in commands {
+        let run = on(&cluster, command).await;
+        assert_ne!(run.code, 64, "{command}: {}", run.said);
+        texts.push((command, run.data + &run.said));
+    }
+    for (source, text) in texts {
+        let is_text = !text.contains(['\u{1b}', '\u{9b}', '\u{202e}']);
+        assert!(
+            is_text && text.matches("FORGED").count() == text.matches(r"\nFORGED").count(),
+            "{source}: {text}"
+        );
+    }
+}

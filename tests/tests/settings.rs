@@ -75,6 +75,7 @@ fn a_path_is_expanded_unless_it_exists_under_its_literal_name() {
     for (written, meant) in [("~/meta", "/home/ops/meta"), ("meta # data", "meta")] {
         let directory = tempfile::tempdir().unwrap();
         let shown = || shown_value(directory.path(), &[("METASRV_EMBEDDED", written)], "embedded");
+        std::fs::create_dir(directory.path().join("meta")).unwrap();
         assert_eq!(shown(), meant);
         std::fs::create_dir_all(directory.path().join(written)).unwrap();
         assert_eq!(shown(), written);
@@ -127,4 +128,19 @@ fn only_a_release_build_asks_the_repository() {
         assert!(printed.ends_with(&format!("BUILD_COMMIT={commit}\n")), "{profile}: {printed}");
         assert_eq!(printed.contains("HEAD\n"), !commit.is_empty(), "{profile}: {printed}");
     }
+}
+
+/// Goal: a `#` never cuts a path short. Method: give a datanode and a replica the new directory `disk #2`.
+#[test]
+fn an_ambiguous_path_is_refused() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = format!("{}/disk #2", directory.path().display());
+    let datanode = ["run", "--node-id", "1", "--metasrv", "127.0.0.1:1"];
+    for (program, arguments, variable) in
+        [("datanode", &datanode[..], "DATANODE_DATA"), ("metasrv", &["config", "check"], "METASRV_EMBEDDED")]
+    {
+        let (code, _, why) = run(program, arguments, &[(variable, &path)]);
+        assert!(code == Some(64) && why.contains(&format!("{variable}: has a ` #`")), "{why}");
+    }
+    assert_eq!(directory.path().read_dir().unwrap().count(), 0);
 }

@@ -14,6 +14,7 @@ use metasrv_core::id::NodeId;
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{DeleteRequest, GetRequest, KeyValuePair, PutRequest, ScanRequest, ScanResponse};
 use metasrv_proto::key_text::{format_hex, format_key};
+use metasrv_settings::escape::escape_except;
 use metasrv_settings::shell::quote;
 use metasrv_settings::value;
 use metasrv_tls::{DeferredClose, Dialer};
@@ -386,13 +387,8 @@ fn selected_keys(options: &ScanOptions) -> Result<KeyRange, CommandFailure> {
 /// Formats one line of `datanode scan`. The value is hexadecimal if it would disturb the terminal, or
 /// could be mistaken for hexadecimal.
 fn format_pair(key: &[u8], value: &[u8]) -> String {
-    let reorders_text = |character| matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let value = match std::str::from_utf8(value) {
-        Ok(text)
-            if !text.starts_with("0x") && !text.chars().any(|it| it.is_control() || reorders_text(it)) =>
-        {
-            text.to_owned()
-        }
+        Ok(text) if !text.starts_with("0x") && escape_except(text, &[]) == text => text.to_owned(),
         _ => format_hex(value),
     };
     format!("{}\t{value}\n", format_key(key))

@@ -2,6 +2,7 @@
 
 use std::io::IsTerminal as _;
 
+use metasrv_settings::escape::{EscapedFields, EscapedJson};
 use metasrv_trace::export::{self, Export, Exporting};
 use metasrv_trace::stderr::Stderr;
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -39,10 +40,18 @@ pub fn start(level: &str, format: LogFormat, otlp: Option<&Export>) -> Result<Op
     let plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     let layer = tracing_subscriber::fmt::layer().with_writer(Stderr::default);
     let lines = match format {
-        LogFormat::Text => {
-            layer.with_ansi(std::io::stderr().is_terminal() && !plain).with_filter(filter).boxed()
-        }
-        LogFormat::Json => layer.json().flatten_event(true).with_ansi(false).with_filter(filter).boxed(),
+        LogFormat::Text => layer
+            .with_ansi(std::io::stderr().is_terminal() && !plain)
+            .fmt_fields(EscapedFields)
+            .with_filter(filter)
+            .boxed(),
+        LogFormat::Json => layer
+            .json()
+            .flatten_event(true)
+            .with_ansi(false)
+            .map_event_format(EscapedJson)
+            .with_filter(filter)
+            .boxed(),
     };
     let (spans, exporting) = match otlp {
         Some(to) => {

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_core::time::{BootTime, Clock};
+use metasrv_settings::escape::{EscapedFields, EscapedJson};
 use metasrv_trace::export::{self, BoxedLayer, Export, Exporting};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -59,9 +60,15 @@ fn build_log_layer(config: &LogConfig) -> Result<(BoxedLayer<Registry>, LogContr
     let lines = match config.format {
         LogFormat::Text => {
             let format = TextLineFormat { colours: use_colours(std::io::stderr().is_terminal()) };
-            layer.with_ansi(false).event_format(format).with_filter(filter).boxed()
+            layer.with_ansi(false).fmt_fields(EscapedFields).event_format(format).with_filter(filter).boxed()
         }
-        LogFormat::Json => layer.json().flatten_event(true).with_ansi(false).with_filter(filter).boxed(),
+        LogFormat::Json => layer
+            .json()
+            .flatten_event(true)
+            .with_ansi(false)
+            .map_event_format(EscapedJson)
+            .with_filter(filter)
+            .boxed(),
     };
     let apply = move |filter| handle.reload(filter).map_err(|error| error.to_string());
     Ok((lines, LogControl(LogControl::new(&config.level, Box::new(apply)).0, recent)))

@@ -15,7 +15,7 @@ use metasrv_proto::admin::{
 use metasrv_report::dry_run;
 use metasrv_report::procedure::{DrainPlan, move_rows};
 use metasrv_report::text::{Timestamp, format_estimate};
-use metasrv_settings::shell::quote;
+use metasrv_settings::shell;
 use metasrv_settings::value;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
@@ -200,10 +200,11 @@ impl Action {
             Action::Rebalance(it) => ("rebalance".to_owned(), it.cluster_id, &it.reason),
             Action::Cancel(it) => (format!("procedure cancel {}", it.id), 0, &it.reason),
             Action::Transfer(it) if it.to.is_empty() => ("leader transfer".to_owned(), 0, &it.reason),
-            Action::Transfer(it) => (format!("leader transfer --to {}", quote(&it.to)), 0, &it.reason),
+            Action::Transfer(it) => (format!("leader transfer {}", shell::flag("to", &it.to)), 0, &it.reason),
         };
         let cluster = if cluster == 0 { String::new() } else { format!(" --cluster {cluster}") };
-        let reason = if reason.is_empty() { String::new() } else { format!(" --reason {}", quote(reason)) };
+        let reason =
+            if reason.is_empty() { String::new() } else { format!(" {}", shell::flag("reason", reason)) };
         format!("metactl {words}{cluster}{reason}")
     }
 

@@ -5,6 +5,7 @@
 
 use clap::ValueEnum;
 use comfy_table::{ColumnConstraint, ContentArrangement, Table, Width, presets};
+use metasrv_settings::escape::escape_except;
 use serde::Serialize;
 
 use super::terminal;
@@ -65,7 +66,11 @@ impl<R> Column<R> {
     /// Renders a row's cell. An unset cell of an optional column becomes `-`.
     fn render(&self, row: &R, now_ms: u64) -> String {
         let text = (self.cell)(row, now_ms);
-        if text.is_empty() && self.visibility.is_optional() { "-".to_owned() } else { text }
+        if text.is_empty() && self.visibility.is_optional() {
+            "-".to_owned()
+        } else {
+            escape_except(&text, &[])
+        }
     }
 }
 
@@ -139,7 +144,8 @@ pub fn render_pairs(facts: &[(&str, String)]) -> String {
 /// Renders cells in aligned columns. On a terminal, long cells are wrapped.
 pub fn render_aligned(rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
-    table.load_style(presets::NOTHING).add_rows(rows);
+    let escaped = |row: Vec<String>| row.into_iter().map(|cell| escape_except(&cell, &[]));
+    table.load_style(presets::NOTHING).add_rows(rows.into_iter().map(escaped));
     if let Some(width) = terminal::width().and_then(|width| u16::try_from(width + 2).ok()) {
         table.set_content_arrangement(ContentArrangement::Dynamic).set_width(width);
         keep_words_whole(&mut table, width);

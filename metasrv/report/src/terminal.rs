@@ -4,6 +4,8 @@
 use std::io::IsTerminal as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use metasrv_settings::escape::escape_except;
+
 static IS_TERMINAL: AtomicBool = AtomicBool::new(false);
 
 /// ANSI colour codes (green, yellow, red) and the state words shown in each colour.
@@ -32,6 +34,24 @@ pub fn width() -> Option<usize> {
     Some(usize::from(size.ws_col)).filter(|columns| *columns > 0)
 }
 
+/// Escapes the invisible characters in text for stdout, except for line ends and tabs. On a terminal, the colours of
+/// [`colourize`] are kept too.
+pub fn escape(text: &str) -> String {
+    escape_for(text, is_terminal())
+}
+
+fn escape_for(text: &str, is_terminal: bool) -> String {
+    let colours = || STATE_COLOURS.iter().map(|(colour, _)| *colour).chain([0]);
+    let mut pieces = text.split('\u{1b}');
+    let mut escaped = escape_except(pieces.next().unwrap_or_default(), &['\n', '\t']);
+    for piece in pieces {
+        let is_colour = is_terminal && colours().any(|colour| piece.starts_with(&format!("[{colour}m")));
+        escaped.push_str(if is_colour { "\u{1b}" } else { r"\u{1b}" });
+        escaped.push_str(&escape_except(piece, &['\n', '\t']));
+    }
+    escaped
+}
+
 /// Colours each cell of `line` that is a state word. Cells are separated by two or more spaces.
 pub fn colourize(line: &str) -> String {
     if !metasrv_base::logging::use_colours(is_terminal())
@@ -47,4 +67,17 @@ pub fn colourize(line: &str) -> String {
         None => cell.to_owned(),
     };
     line.split("  ").map(paint).collect::<Vec<_>>().join("  ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_terminal_gets_escape_sequences_and_only_colours() {
+        let text = "\u{1b}[32mok\u{1b}[0m\t\u{1b}[2J\u{1b}]0;a\u{7}\u{9b}\r\u{202e}\n";
+        let rest = concat!("\t", r"\u{1b}[2J\u{1b}]0;a\u{7}\u{9b}\r\u{202e}", "\n");
+        assert_eq!(escape_for(text, true), format!("\u{1b}[32mok\u{1b}[0m{rest}"));
+        assert_eq!(escape_for(text, false), format!(r"\u{{1b}}[32mok\u{{1b}}[0m{rest}"));
+    }
 }

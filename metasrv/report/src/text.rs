@@ -5,6 +5,7 @@ pub mod time;
 use std::time::{Duration, UNIX_EPOCH};
 
 use chrono::Local;
+pub use metasrv_settings::escape::{escape_except, is_invisible};
 use serde::{Serialize, Serializer};
 
 /// The last millisecond of the year 9999, the limit of RFC 3339. Later times come from a broken clock.
@@ -132,34 +133,6 @@ impl Serialize for HexId {
 /// text. A line break would split the row, and an escape sequence would control the user's terminal.
 pub fn cell(text: &str) -> String {
     if text.is_empty() { "-".to_owned() } else { escape_except(text, &[]) }
-}
-
-/// Escapes control and invisible characters, other than those in `kept`, as `\n` or `\u{202e}`.
-pub fn escape_except(text: &str, kept: &[char]) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for character in text.chars() {
-        // Persian, Indic scripts and emoji need joiners after their own characters.
-        let joins =
-            matches!(character, '\u{200c}' | '\u{200d}') && escaped.ends_with(|c: char| !c.is_ascii());
-        if is_invisible(character) && !joins && !kept.contains(&character) {
-            escaped.extend(character.escape_default());
-        } else {
-            escaped.push(character);
-        }
-    }
-    escaped
-}
-
-/// Returns whether a character has no glyph. Such characters can reorder or hide text, or control a terminal.
-pub fn is_invisible(character: char) -> bool {
-    character.is_control()
-        || matches!(
-            character,
-            '\u{ad}' | '\u{34f}' | '\u{61c}' | '\u{115f}' | '\u{1160}' | '\u{17b4}' | '\u{17b5}' | '\u{180e}'
-                | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}'
-                | '\u{3164}' | '\u{feff}' | '\u{ffa0}' | '\u{fff9}'..='\u{fffb}'
-                | '\u{1d173}'..='\u{1d17a}' | '\u{e0000}'..='\u{e007f}'
-        )
 }
 
 /// Converts zero, the protocol's value for "absent", to `None`.

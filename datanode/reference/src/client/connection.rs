@@ -7,7 +7,7 @@ use metasrv_client::{
     ClientError, ConnectionFault, MetaClient, MetaClientConfig, Role, Router, parse_address,
 };
 use metasrv_core::keyspace;
-use metasrv_settings::shell::quote;
+use metasrv_settings::shell::{flag, quote, quote_path};
 use metasrv_settings::{address, value};
 
 use super::usage_error;
@@ -43,10 +43,10 @@ impl Connection {
         let variables =
             std::env::vars_os().filter(|(name, _)| named.is_none() || name == "DATANODE_CLUSTER_ID");
         let mut reader = Reader::new(&flags.settings.0, variables);
-        let given = |name: &str| Some(format!(" --{name} {}", quote(&reader.text(name)?)));
+        let given = |name: &str| Some(format!(" {}", flag(name, &reader.text(name)?)));
         let mut metactl_flags: String =
             ["metasrv"].into_iter().chain(TLS_FILE_SETTINGS).filter_map(given).collect();
-        metactl_flags.extend(named.map(|path| format!(" --bundle {}", quote(&path.to_string_lossy()))));
+        metactl_flags.extend(named.map(|path| format!(" --bundle {}", quote_path(path))));
         reader.fall_back_to_bundle(named);
         let replicas =
             reader.get("metasrv", |text| address::each_to_connect_to(text, METASRV_PORT, parse_address));

@@ -33,7 +33,7 @@ export const badge = (state, text = spaced(state)) => h("span.state", { class: t
 export const writerBadge = (writer) => badge(writer, writer === "none" ? "no writer" : spaced(writer) || "unknown");
 
 /** Matches a quoted key, a quoted reason, or code. */
-const QUOTED = /((?<!\w)'(?:'\\''|[^'])*'|"[^"]*"|`[^`]+`)/;
+const QUOTED = /((?<!\w)'(?:'\\''|[^'])*'|"(?:\\.|[^"\\])*"|`[^`]+`)/;
 
 /** Renders text as it is. Right-to-left text in it cannot reorder its neighbours. */
 export const verbatim = (text) => text && h("bdi", { dir: "ltr" }, text);

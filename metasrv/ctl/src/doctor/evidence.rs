@@ -106,7 +106,7 @@ impl Evidence {
 
     /// Returns the flags with which `metactl` reaches the replicas' store directly, each with a leading space.
     pub fn store_flags(&self) -> String {
-        let flag = |name| Some(format!(" --{name} {}", shell::quote(self.setting(name)?)));
+        let flag = |name| Some(format!(" {}", shell::flag(name, self.setting(name)?)));
         ["embedded", "etcd-endpoints", "prefix"].into_iter().filter_map(flag).collect()
     }
 

@@ -19,7 +19,7 @@ pub fn check_followers(evidence: &Evidence) -> Option<CheckOutcome> {
     if older.contains(leader.name.as_str()) {
         let newer = survey.members().iter().find(|member| !older.contains(member.name.as_str()));
         let command =
-            newer.map(|member| format!("metactl leader transfer --to {}", shell::quote(&member.name)));
+            newer.map(|member| format!("metactl leader transfer {}", shell::flag("to", &member.name)));
         return Some(
             check_older_leader(&leader.name, evidence.followers_on_standby.as_ref()?)?.with_command(command),
         );

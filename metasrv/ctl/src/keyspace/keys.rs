@@ -132,7 +132,7 @@ mod tests {
         for (typed, corrected) in [
             ("n --range --at g,n,t --zones a,b", "n --range --at g --at n --at t --zones a,b"),
             ("n --at g, n, t --range", "n --at g --at n --at t --range"),
-            ("--at=it's,-x n --range", r"--at='it'\''s' --at=0x2d78 n --range"),
+            ("--at=it's,-x n --range", "--at=\"it's\" --at=0x2d78 n --range"),
         ] {
             let line: Vec<String> = format!("/bin/metactl {typed}").split(' ').map(str::to_owned).collect();
             assert_eq!(without_commas(&line), format!("metactl {corrected}"));
