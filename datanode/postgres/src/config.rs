@@ -251,10 +251,39 @@ mod tests {
             );
             assert_eq!(
                 (settings.tls.mode, settings.tls.root_cert.as_deref()),
-                ("verify-full", Some("/my ca.pem"))
+                (Some("verify-full"), Some("/my ca.pem"))
             );
         }
-        assert_eq!(parse("postgresql://db", &[]).unwrap().tls.mode, "prefer");
+    }
+
+    /// Combines each way to choose a mode, and each that chooses none, with local and remote addresses.
+    #[test]
+    fn a_remote_server_is_verified_unless_a_mode_is_chosen() {
+        let local = ["127.0.0.1", "127.8.9.1", "::1", "::ffff:127.0.0.1"];
+        let remote =
+            ["10.0.0.1", "0.0.0.0", "::", "169.254.0.1", "fe80::1", "::ffff:10.0.0.1", "::127.0.0.1"];
+        let modes = |text: &str, variable: &str| {
+            let tls = parse(text, &[("PGSSLMODE", variable)]).unwrap().tls;
+            let at = |address: &str| tls.mode_for(Some(address.parse().unwrap()));
+            (tls.mode_for(None), local.map(at), remote.map(at))
+        };
+        for text in [
+            "postgres://localhost/bank",
+            "postgres://localhost.example,127.0.0.1.example/bank?sslmode=",
+            "host=localhost hostaddr=10.0.0.1 sslrootcert=/ca.pem",
+            "host=db requiressl=0",
+        ] {
+            assert_eq!(modes(text, ""), ("prefer", ["prefer"; 4], ["verify-full"; 7]), "{text}");
+        }
+        for mode in ["disable", "allow", "prefer", "require", "verify-ca", "verify-full"] {
+            for (text, variable) in [
+                (format!("postgres://db?sslrootcert=/ca.pem&sslmode={mode}"), "require"),
+                (format!("host=db sslrootcert=/ca.pem sslmode={mode}"), ""),
+                ("host=db sslrootcert=/ca.pem".to_owned(), mode),
+            ] {
+                assert_eq!(modes(&text, variable), (mode, [mode; 4], [mode; 7]), "{text}");
+            }
+        }
     }
 
     #[test]
@@ -278,9 +307,12 @@ mod tests {
         for password in ["a=b?c#d", "a/b", "a:b&c"] {
             let settings =
                 parse(&format!("postgres://app:{password}@db/bank?sslmode=verify-full"), &[]).unwrap();
-            assert_eq!((settings.password.as_deref(), settings.tls.mode), (Some(password), "verify-full"));
+            assert_eq!(
+                (settings.password.as_deref(), settings.tls.mode),
+                (Some(password), Some("verify-full"))
+            );
         }
-        assert_eq!(parse("postgres://db?ssl=true", &[]).unwrap().tls.mode, "require");
+        assert_eq!(parse("postgres://db?ssl=true", &[]).unwrap().tls.mode, Some("require"));
         assert!(parse("postgres://db?trust_storage=true", &[]).unwrap().trust_storage);
     }
 
@@ -295,10 +327,10 @@ mod tests {
         ];
         let settings = parse("", &variables).unwrap();
         assert_eq!((servers(&settings).as_str(), settings.common.get_user()), ("a:7,b:7", Some("app")));
-        assert_eq!((settings.password.as_deref(), settings.tls.mode), (Some("p"), "verify-full"));
+        assert_eq!((settings.password.as_deref(), settings.tls.mode), (Some("p"), Some("verify-full")));
         let settings = parse("postgres://other@c?sslmode=disable", &variables).unwrap();
         assert_eq!((servers(&settings).as_str(), settings.common.get_user()), ("c:7", Some("other")));
-        assert_eq!(settings.tls.mode, "disable");
+        assert_eq!(settings.tls.mode, Some("disable"));
         for (variable, value) in
             [("PGSSLCRL", "crl.pem"), ("PGSERVICE", "bank"), ("PGSSLMODE", "verify_full")]
         {

@@ -20,6 +20,7 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::config::{Server, Settings};
 use crate::error::describe;
+use crate::tls::{cure, ssl_mode};
 
 /// Time after which the next server is tried while the previous attempt continues. Callers give up long before a frozen server's
 /// connection times out.
@@ -32,15 +33,14 @@ pub(crate) struct Connector {
     primary: AtomicUsize,
     /// Connections of an earlier generation are not reused.
     generation: Arc<AtomicU64>,
-    has_warned_of_plaintext: AtomicBool,
 }
 
 impl Connector {
     /// Fails if a certificate file is unusable.
     pub fn new(settings: Settings) -> Result<Connector> {
-        settings.tls.connector(Arc::default())?;
-        let (primary, generation, has_warned_of_plaintext) = Default::default();
-        Ok(Connector { settings, primary, generation, has_warned_of_plaintext })
+        settings.tls.connector(settings.tls.mode_for(None), Arc::default())?;
+        let (primary, generation) = Default::default();
+        Ok(Connector { settings, primary, generation })
     }
 
     pub async fn connect(&self) -> Result<Connection> {
@@ -78,10 +78,11 @@ impl Connector {
     /// Connects to one address, which is `None` for a Unix socket. Fails unless the server accepts writes.
     async fn connect_at(&self, server: &Server, address: Option<IpAddr>) -> Result<Connection, String> {
         let (settings, has_tls) = (&self.settings, Arc::<AtomicBool>::default());
-        let tls = settings.tls.connector(Arc::clone(&has_tls)).map_err(|error| error.to_string())?;
+        let mode = settings.tls.mode_for(address);
+        let tls = settings.tls.connector(mode, Arc::clone(&has_tls)).map_err(|error| error.to_string())?;
         let mut config = settings.common.clone();
         config.host(&server.host).port(server.port);
-        config.ssl_mode(if server.is_socket() { SslMode::Disable } else { settings.tls.ssl_mode() });
+        config.ssl_mode(if server.is_socket() { SslMode::Disable } else { ssl_mode(mode) });
         address.map(|address| config.hostaddr(address));
         settings.password(server).map(|password| config.password(password));
         let generation = self.generation.load(Ordering::Relaxed);
@@ -98,9 +99,11 @@ impl Connector {
             && let Ok(plain) = config.ssl_mode(SslMode::Disable).connect(tls.clone()).await
         {
             connected = Ok(plain);
-            has_tls.store(false, Ordering::Relaxed);
         }
-        let (client, mut driver) = connected.map_err(|error| describe(&error))?;
+        let (client, mut driver) = connected.map_err(|error| match cure(&error) {
+            Some(cure) => format!("{} (sslmode={mode}); {cure}", describe(&error)),
+            None => describe(&error),
+        })?;
 
         let (mut task, has_unreplicated_commit) = (JoinSet::new(), Arc::<AtomicBool>::default());
         let is_unreplicated = Arc::clone(&has_unreplicated_commit);
@@ -136,13 +139,6 @@ impl Connector {
             return Err(
                 "the server is read-only; add the primary to the hosts of the connection string".to_owned()
             );
-        }
-        let is_remote = address.is_some_and(|address| !address.to_canonical().is_loopback());
-        if is_remote
-            && !has_tls.load(Ordering::Relaxed)
-            && !self.has_warned_of_plaintext.swap(true, Ordering::Relaxed)
-        {
-            tracing::warn!(%server, "the connection to PostgreSQL is not encrypted; use sslmode=verify-full");
         }
         Ok(connection)
     }

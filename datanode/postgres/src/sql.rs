@@ -39,7 +39,8 @@ pub(crate) fn text(text: &str) -> String {
 pub(crate) fn column<T: std::str::FromStr>(row: &SimpleQueryRow, index: usize) -> Result<T> {
     let value = row.try_get(index).ok().flatten().and_then(|value| value.parse().ok());
     value.ok_or_else(|| {
-        Error::Failed(format!("the schema metasrv is damaged: column {index} of {row:?} is invalid"))
+        let names: Vec<&str> = row.columns().iter().map(|column| column.name()).collect();
+        Error::Failed(format!("the schema metasrv is damaged: column {index} of {names:?} is invalid"))
     })
 }
 

@@ -68,7 +68,7 @@ impl Postgres {
     /// Connects, creates the schema `metasrv` if it is missing, and runs your `schema` script in one transaction.
     ///
     /// `database` is a URL or a string of `key=value` pairs, and the `PG*` variables supply defaults, as for libpq. Of several hosts,
-    /// the primary is used.
+    /// the primary is used. Beyond loopback and Unix sockets, `sslmode` defaults to `verify-full`.
     ///
     /// `schema` runs when it is new to the database, or when a table is missing. Several nodes may run it, so write
     /// `CREATE TABLE IF NOT EXISTS`. Pass an empty script if another tool manages your tables.

@@ -2,7 +2,9 @@
 
 mod verifier;
 
+use std::error::Error as _;
 use std::fmt::Display;
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, LazyLock};
@@ -15,7 +17,7 @@ use tokio_rustls::rustls::crypto::{self, CryptoProvider};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::version::{TLS12, TLS13};
-use tokio_rustls::rustls::{self, ClientConfig, RootCertStore, SupportedProtocolVersion};
+use tokio_rustls::rustls::{self, CertificateError, ClientConfig, RootCertStore, SupportedProtocolVersion};
 
 use self::verifier::{Trust, Verifier};
 use crate::config::Parameters;
@@ -23,13 +25,19 @@ use crate::config::Parameters;
 /// The value of `sslrootcert` that selects the system's authorities.
 const SYSTEM: &str = "system";
 
+const TRUST_CURE: &str = "set sslrootcert=FILE to the certificate of the authority that signed the server's";
+const PLAINTEXT_CURE: &str = "set sslmode=disable if the network is trusted";
+
 static SYSTEM_ROOTS: LazyLock<Vec<CertificateDer<'static>>> =
     LazyLock::new(|| rustls_native_certs::load_native_certs().certs);
 
 /// The TLS parameters of a connection string.
 pub(crate) struct TlsSettings {
-    pub mode: &'static str,
+    /// The mode that the user has chosen. Without one, [`TlsSettings::mode_for`] decides by the server's address.
+    pub mode: Option<&'static str>,
     pub root_cert: Option<String>,
+    /// `~/.postgresql/root.crt`, if it exists.
+    default_root_cert: Option<String>,
     /// The client's certificate and its key.
     client: Option<(String, String)>,
     versions: Vec<&'static SupportedProtocolVersion>,
@@ -42,18 +50,15 @@ impl TlsSettings {
             let path = home.map(|home| home.join(".postgresql").join(name));
             path.filter(|path| path.exists()).map(|path| path.display().to_string())
         };
-        let mut root_cert = parameters.take("sslrootcert");
+        let root_cert = parameters.take("sslrootcert");
         let is_required = parameters.take_one_of("requiressl", &["0", "1"])? == Some("1");
         let modes = ["disable", "allow", "prefer", "require", "verify-ca", "verify-full"];
-        let mode = parameters.take_one_of("sslmode", &modes)?.unwrap_or(match root_cert.as_deref() {
-            Some(SYSTEM) => "verify-full",
-            _ if is_required => "require",
-            _ => "prefer",
+        let mode = parameters.take_one_of("sslmode", &modes)?.or(match root_cert.as_deref() {
+            Some(SYSTEM) => Some("verify-full"),
+            _ => is_required.then_some("require"),
         });
-        if !["disable", "allow", "prefer"].contains(&mode) {
-            root_cert = root_cert.or_else(|| default_file("root.crt"));
-        }
-        if mode == "verify-ca" && root_cert.is_none() {
+        let default_root_cert = default_file("root.crt");
+        if mode == Some("verify-ca") && root_cert.is_none() && default_root_cert.is_none() {
             return Err(Error::failed("sslmode=verify-ca needs sslrootcert=FILE"));
         }
         let client = match (parameters.take("sslcert"), parameters.take("sslkey")) {
@@ -76,23 +81,23 @@ impl TlsSettings {
         if versions.is_empty() {
             return Err(Error::failed("ssl_min_protocol_version is above ssl_max_protocol_version"));
         }
-        Ok(TlsSettings { mode, root_cert, client: client.filter(|_| sends_certificate), versions })
+        let client = client.filter(|_| sends_certificate);
+        Ok(TlsSettings { mode, root_cert, default_root_cert, client, versions })
     }
 
-    pub fn ssl_mode(&self) -> SslMode {
-        match self.mode {
-            "disable" => SslMode::Disable,
-            "allow" | "prefer" => SslMode::Prefer,
-            _ => SslMode::Require,
-        }
+    /// Returns the `sslmode` for one address, which is `None` for a Unix socket. A host's name does not count, because any name may
+    /// resolve to another machine.
+    pub fn mode_for(&self, address: Option<IpAddr>) -> &'static str {
+        let is_local = address.is_none_or(|address| address.to_canonical().is_loopback());
+        self.mode.unwrap_or(if is_local { "prefer" } else { "verify-full" })
     }
 
     /// Reads the certificate files. The connector sets `is_used` when a server presents its certificate.
-    pub fn connector(&self, is_used: Arc<AtomicBool>) -> Result<MakeRustlsConnect> {
+    pub fn connector(&self, mode: &str, is_used: Arc<AtomicBool>) -> Result<MakeRustlsConnect> {
         #[allow(deprecated, reason = "the workspace's Cargo.toml says why the provider is ring")]
         let provider = Arc::new(crypto::ring::default_provider());
-        let is_enabled = self.mode != "disable";
-        let trust = if is_enabled { self.trust()? } else { None };
+        let is_enabled = mode != "disable";
+        let trust = if is_enabled { self.trust(mode)? } else { None };
         let verifier = Verifier { trust, algorithms: provider.signature_verification_algorithms, is_used };
         let builder =
             ClientConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&self.versions);
@@ -109,22 +114,59 @@ impl TlsSettings {
     }
 
     /// Returns the trusted authorities, or `None` if the server is not authenticated.
-    fn trust(&self) -> Result<Option<Trust>> {
-        let (source, found) = match (self.root_cert.as_deref(), self.mode) {
+    fn trust(&self, mode: &str) -> Result<Option<Trust>> {
+        let default = self.default_root_cert.as_deref().filter(|_| ssl_mode(mode) == SslMode::Require);
+        let (source, found) = match (self.root_cert.as_deref().or(default), mode) {
             (Some(SYSTEM), _) | (None, "verify-full") => (SYSTEM, SYSTEM_ROOTS.clone()),
             (Some(path), _) => (path, certificates("sslrootcert", path)?),
             (None, _) => return Ok(None),
         };
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(found.iter().cloned());
-        if roots.is_empty() {
+        if roots.is_empty() && source == SYSTEM {
+            return Err(Error::Failed(format!(
+                "this host trusts no certificate authority; {TRUST_CURE}, or {PLAINTEXT_CURE}"
+            )));
+        } else if roots.is_empty() {
             return Err(unusable("sslrootcert", source, "the file contains no valid certificate"));
         }
         // Anyone can get a certificate from a public authority, so only its name proves anything.
         let is_public = source == SYSTEM;
         let private_roots = if is_public { Vec::new() } else { found };
-        Ok(Some(Trust { roots, private_roots, checks_name: is_public || self.mode == "verify-full" }))
+        Ok(Some(Trust { roots, private_roots, checks_name: is_public || mode == "verify-full" }))
     }
+}
+
+/// Returns the driver's equivalent of an `sslmode`.
+pub(crate) fn ssl_mode(mode: &str) -> SslMode {
+    match mode {
+        "disable" => SslMode::Disable,
+        "allow" | "prefer" => SslMode::Prefer,
+        _ => SslMode::Require,
+    }
+}
+
+/// Returns the cure for a connection that has failed because of the server's TLS.
+pub(crate) fn cure(error: &tokio_postgres::Error) -> Option<String> {
+    let cause = error.source()?;
+    // The driver has no other sign of this case.
+    if cause.to_string() == "server does not support TLS" {
+        return Some(format!("switch on `ssl` in the server, or {PLAINTEXT_CURE}"));
+    }
+    let cause = cause.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref();
+    let Some(rustls::Error::InvalidCertificate(fault)) = cause else { return None };
+    Some(String::from(match fault {
+        CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
+            "set host to a name that the certificate has, and hostaddr if that name does not lead to the server"
+        }
+        CertificateError::Expired
+        | CertificateError::ExpiredContext { .. }
+        | CertificateError::NotValidYet
+        | CertificateError::NotValidYetContext { .. } => {
+            "check this host's clock, or renew the server's certificate"
+        }
+        _ => TRUST_CURE,
+    }))
 }
 
 fn client_certificate(cert: &str, key: &str, provider: &CryptoProvider) -> Result<SingleCertAndKey> {

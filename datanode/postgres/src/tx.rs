@@ -14,7 +14,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Row, RowStream, SimpleQueryRow};
 
-use crate::error::{UNREPLICATED, commit_error, is_stale_statement, statement_error};
+use crate::error::{UNREPLICATED, commit_error, is_stale_statement, service_error, statement_error};
 use crate::pool::{Lease, Pool};
 use crate::sql::ends_transaction;
 use crate::statements::Statements;
@@ -35,7 +35,7 @@ type Params<'a> = &'a [&'a (dyn ToSql + Sync)];
 ///
 /// | error | cause |
 /// | --- | --- |
-/// | [`Error::Rejected`] | a violated constraint, an invalid value, or `RAISE` |
+/// | [`Error::Rejected`] | a violated constraint, an invalid value, or `RAISE`; the text is fixed, and PostgreSQL's is logged |
 /// | [`Error::Retry`] | a lost connection, a deadlock, or a server without resources |
 /// | [`Error::Failed`] | invalid SQL, a parameter of the wrong type, or a statement such as `COMMIT` that would leave the fence |
 ///
@@ -95,7 +95,7 @@ impl Tx {
         let mut rows = self.query(sql, params).await?;
         match rows.len() {
             0 | 1 => Ok(rows.pop()),
-            count => Err(Error::Failed(format!("expected one row, but the query returned {count}: {sql}"))),
+            count => Err(misuse(sql, &format!("expected one row, but the query returned {count}"))),
         }
     }
 
@@ -105,7 +105,7 @@ impl Tx {
     /// See [`Tx`]. [`Error::Failed`] for any other number of rows.
     pub async fn query_one(&self, sql: &str, params: Params<'_>) -> Result<Row> {
         let row = self.query_opt(sql, params).await?;
-        row.ok_or_else(|| Error::Failed(format!("expected one row, but the query returned none: {sql}")))
+        row.ok_or_else(|| misuse(sql, "expected one row, but the query returned none"))
     }
 
     /// Passes each row to `visit` as it arrives, so that a large `load` does not hold all rows in memory. Returns the number of
@@ -115,9 +115,10 @@ impl Tx {
     /// See [`Tx`].
     pub async fn for_each(&self, sql: &str, params: Params<'_>, mut visit: impl FnMut(Row)) -> Result<u64> {
         if ends_transaction(sql) {
-            return Err(Error::Failed(format!(
-                "only the shard layer may end the transaction. Remove this statement: {sql}"
-            )));
+            return Err(misuse(
+                sql,
+                "only the shard layer may end the transaction. Remove the statement that does",
+            ));
         }
         let has_progress = AtomicBool::new(false);
         let run = async {
@@ -139,7 +140,7 @@ impl Tx {
                 Some(_) => self.statements.stop_caching(),
                 None => {}
             }
-            statement_error(&error)
+            service_error(&error)
         })
     }
 
@@ -243,4 +244,10 @@ impl Tx {
         }
         if is_unreplicated { Err(Error::Unknown(UNREPLICATED.to_owned())) } else { Ok(()) }
     }
+}
+
+/// Returns the error for a statement that was used wrongly. The statement may contain values, so it is only logged.
+fn misuse(sql: &str, why: &str) -> Error {
+    tracing::warn!(sql, "{why}");
+    Error::failed(why)
 }

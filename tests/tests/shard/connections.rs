@@ -172,7 +172,7 @@ async fn a_rotated_password_is_read_from_its_file() {
 
 /// A connection to 0.0.0.0 reaches this host, but the address is not one of loopback.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_example_reads_variables_and_warns_of_plaintext() {
+async fn the_example_reads_variables_and_refuses_plaintext_beyond_loopback() {
     let database = Database::start();
     let start = |name: &str, host: &str, sslmode: &str| {
         let variables = [
@@ -193,12 +193,13 @@ async fn the_example_reads_variables_and_warns_of_plaintext() {
             database.server.directory(),
         )
     };
-    let mut strict = start("strict", "127.0.0.1", "require");
-    assert_eq!(strict.ended(RECOVERY).await.code(), Some(1));
-    assert!(strict.log().contains("server does not support TLS"), "{}", strict.log());
-    for (host, warns) in [("127.0.0.1", false), ("0.0.0.0", true)] {
-        let log = start(host, host, "prefer").wait_for_log("starting heartbeats").await;
-        assert_eq!(log.contains("is not encrypted"), warns, "{log}");
+    for (host, sslmode) in [("127.0.0.1", "require"), ("0.0.0.0", "")] {
+        let mut refused = start(&format!("refused-{host}"), host, sslmode);
+        assert_eq!(refused.ended(RECOVERY).await.code(), Some(1));
+        assert!(refused.log().contains("set sslmode=disable"), "{}", refused.log());
+    }
+    for (host, sslmode) in [("localhost", ""), ("0.0.0.0", "prefer")] {
+        start(host, host, sslmode).wait_for_log("starting heartbeats").await;
     }
 }
 

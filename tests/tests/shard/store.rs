@@ -249,7 +249,21 @@ async fn errors_name_their_cause_and_their_kind() {
     assert_says(store.probe(8).await, "installation 0000000000000007");
 
     let duplicate = commit(&store, "INSERT INTO numbers VALUES (1), (1)").await;
-    assert!(matches!(&duplicate, Err(Error::Rejected(why)) if why.contains("(n)=(1)")), "{duplicate:?}");
+    assert!(matches!(&duplicate, Err(Error::Rejected(why)) if !why.contains("numbers")), "{duplicate:?}");
+    // The text of any error may reach metasrv's events, so none quotes a value.
+    database.execute("CREATE VIEW negative AS SELECT n FROM numbers WHERE n < 0 WITH CHECK OPTION").await;
+    for quoting in [
+        "SELECT ('x' || 4711)::int",
+        "INSERT INTO numbers VALUES (4711), (4711)",
+        "INSERT INTO negative VALUES (4711)",
+        "DO $$ BEGIN RAISE 'pin 4711'; END $$",
+        "DO $$ BEGIN RAISE insufficient_privilege USING MESSAGE = 'pin 4711'; END $$",
+        "DO $$ BEGIN ASSERT false, 'pin 4711'; END $$",
+    ] {
+        let error = commit(&store, quoting).await.unwrap_err();
+        assert!(!error.to_string().contains("4711"), "{quoting}: {error}");
+    }
+    assert_says(commit(&store, "SELECT FROM absent").await, "relation \"absent\" does not exist");
     for wrong in ["SELEKT", "SELECT $1::int", "COMMIT", "SELECT; COMMIT"] {
         assert!(matches!(commit(&store, wrong).await, Err(Error::Failed(_))), "{wrong}");
     }
@@ -355,6 +369,7 @@ async fn tls_follows_sslmode() {
         ["good", "other"].map(|name| database.server.directory().join(name).display().to_string());
     let connect = async |url: String| Postgres::connect(&url, "").await;
     assert_says(connect(format!("{}?sslmode=require", database.url())).await, "TLS");
+    assert_says(connect(format!("{}?sslmode=require", database.url())).await, "set sslmode=disable");
     for directory in [&good, &other] {
         assert_eq!(
             metactl::bare(&format!("cert dev --directory {directory} --hosts localhost")).await.code,
@@ -376,6 +391,10 @@ async fn tls_follows_sslmode() {
     let at = |host: &str, rest: String| {
         format!("host={host} hostaddr=127.0.0.1 port={} dbname=postgres {rest}", database.port)
     };
+    // A connection to 0.0.0.0 reaches this host, but the address is not one of loopback.
+    let remote = |host: &str, rest: &str| {
+        format!("host={host} hostaddr=0.0.0.0 port={} user=postgres {rest}", database.port)
+    };
     let trusting =
         |mode: &str, directory: &str| format!("user=postgres sslmode={mode} sslrootcert={directory}/ca.pem");
     // As a Windows editor saves it.
@@ -387,11 +406,16 @@ async fn tls_follows_sslmode() {
         at("wrong", trusting("verify-ca", &good)),
         at("localhost", certified),
         database.url(),
+        remote("localhost", &format!("sslrootcert={good}/ca.pem")),
+        remote("wrong", "sslmode=require"),
     ] {
         connect(accepted).await.unwrap();
     }
     for (refused, cause) in [
         (at("wrong", trusting("verify-full", &good)), "not valid for name"),
+        (remote("localhost", ""), "set sslrootcert=FILE"),
+        (remote("localhost", &format!("sslrootcert={other}/ca.pem")), "set sslrootcert=FILE"),
+        (remote("wrong", &format!("sslrootcert={good}/ca.pem")), "set host to a name"),
         (at("localhost", trusting("require", &other)), "invalid peer certificate"),
         (at("localhost", trusting("verify-full", "/absent")), "cannot use sslrootcert=/absent/ca.pem"),
         (at("localhost", "user=postgres sslmode=disable".to_owned()), "no encryption"),

@@ -55,7 +55,8 @@ impl Storage for Postgres {
         // A node of the shard layer serves one keyspace.
         let (keyspace, _) =
             KEYSPACES[usize::from(launch.setup.has_two_keyspaces && launch.id.is_multiple_of(2))];
-        let url = format!("postgres://postgres@{}/postgres", launch.server);
+        // From a network namespace, the server's address is not one of loopback.
+        let url = format!("postgres://postgres@{}/postgres?sslmode=disable", launch.server);
         let arguments = [keyspace, &launch.id.to_string(), launch.addr, &launch.metasrv, &url];
         launch.start("kv-shard", arguments.map(str::to_owned).into(), &[])
     }
