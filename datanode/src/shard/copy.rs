@@ -221,7 +221,11 @@ impl<S: Shard> RegionCopy<S> {
             if entry.previous != position || entry.position.index <= position.index {
                 return Err(Error::failed(MISSING_CHANGES));
             }
-            let undecodable = |error| Error::Failed(format!("a change cannot be decoded: {error}"));
+            let undecodable = |error: Error| {
+                // The cause may quote the change, and metasrv gets the reason for a gap.
+                tracing::warn!(region = %self.region, %error, "a change cannot be decoded");
+                Error::failed("a change cannot be decoded; the node's log has the cause")
+            };
             changes.push(S::CODEC.decode(&entry.change).map_err(undecodable)?);
             position = entry.position;
         }

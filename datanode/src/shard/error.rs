@@ -25,6 +25,12 @@ pub(super) const UNKNOWN: &str = "unknown";
 /// not reach programs that match `Retry`.
 const OVERLOADED: &str = "overloaded: ";
 
+/// The texts that a client gets instead of those that may come from the store.
+const UNAVAILABLE: &str = "the service is unavailable; try again";
+const REFUSED: &str = "the store rejected the request; the service's log has the cause";
+const FAILED: &str = "the request failed; the service's log has the cause";
+const UNCONFIRMED: &str = "the store did not confirm the commit";
+
 /// The result of a call in the shard layer.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -35,7 +41,10 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// | `Retry`, `Fenced` | `FAILED_PRECONDITION` | 503 | sends the request again, unless [overloaded](Error::is_overloaded) |
 /// | `Rejected` | `ABORTED` | 422 | returns the error |
 /// | `Failed` | `ABORTED` | 500 | returns the error |
-/// | `Unknown` | `UNAVAILABLE` | 504 | repeats only idempotent requests |
+/// | `Unknown` | `UNKNOWN` | 504 | repeats only reads, and writes that are declared idempotent |
+///
+/// The errors of a node's reads and writes have none of the store's text, so a handler may show them to its client.
+/// The node logs that text. A response never has the text of `Failed`.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -65,7 +74,7 @@ impl Error {
         Error::Rejected(reason.to_string())
     }
 
-    /// Returns [`Error::Failed`] with this message.
+    /// Returns [`Error::Failed`] with this message. A response has a fixed text instead, and the message is logged.
     pub fn failed(cause: impl Display) -> Error {
         Error::Failed(cause.to_string())
     }
@@ -96,6 +105,27 @@ impl Error {
         }
     }
 
+    /// Returns an error of the same kind with a fixed text.
+    pub(super) fn concealed(&self) -> Error {
+        match self {
+            Error::Retry(_) if !self.is_overloaded() => Error::Retry(UNAVAILABLE.to_owned()),
+            Error::Retry(_) | Error::Fenced { .. } => self.clone(),
+            Error::Rejected(_) => Error::rejected(REFUSED),
+            Error::Failed(_) => Error::failed(FAILED),
+            Error::Unknown(_) => Error::Unknown(UNCONFIRMED.to_owned()),
+        }
+    }
+
+    /// Returns the text for a response. A handler may have wrapped any error in [`Error::Failed`], so that text
+    /// is only logged.
+    pub(super) fn into_response_text(self) -> String {
+        let Error::Failed(cause) = self else { return self.to_string() };
+        if cause != FAILED {
+            tracing::error!(error = cause, "a request failed");
+        }
+        FAILED.to_owned()
+    }
+
     pub(super) fn from_panic(function: &str, panic: &(dyn Any + Send)) -> Error {
         Error::Failed(format!("{function} panicked: {}", panic_message(panic)))
     }
@@ -103,7 +133,7 @@ impl Error {
 
 impl From<Error> for Status {
     fn from(error: Error) -> Status {
-        status_with_outcome(error.outcome(), error.to_string())
+        status_with_outcome(error.outcome(), error.into_response_text())
     }
 }
 
@@ -132,8 +162,9 @@ pub(super) fn not_admitted(error: NotAdmitted) -> Error {
 
 pub(super) fn status_with_outcome(outcome: Option<&'static str>, message: String) -> Status {
     let Some(outcome) = outcome else { return Status::aborted(message) };
+    // Service meshes and the retry policies of gRPC clients would repeat a call after `UNAVAILABLE`.
     let mut status =
-        if outcome == RETRY { Status::failed_precondition(message) } else { Status::unavailable(message) };
+        if outcome == RETRY { Status::failed_precondition(message) } else { Status::unknown(message) };
     status.metadata_mut().insert(OUTCOME, MetadataValue::from_static(outcome));
     status
 }

@@ -36,6 +36,17 @@ const DRAIN_POLL: Duration = Duration::from_millis(10);
 tokio::task_local! {
     /// Number of commits and forwarded requests of the current request that may have taken effect.
     static POSSIBLE_WRITES: Cell<usize>;
+
+    /// Whether the current request is being repeated as a read, after an attempt with an unknown outcome.
+    pub(super) static IS_REPEATED_READ: bool;
+}
+
+/// Fails in a request that was repeated as a read. It writes after all, so its earlier attempt may have written too.
+pub(super) fn refuse_repeated_write() -> Result<(), Error> {
+    match IS_REPEATED_READ.try_with(|is_repeated| *is_repeated) {
+        Ok(true) => Err(Error::Unknown("an earlier attempt of this request may have written".to_owned())),
+        _ => Ok(()),
+    }
 }
 
 /// Counts against the current request from before a write is sent, because the caller may not wait for its outcome.
@@ -278,6 +289,7 @@ impl<S: Shard> Node<S> {
         key: impl AsRef<[u8]>,
         send: impl FnMut(Route) -> F,
     ) -> Result<T, Status> {
+        refuse_repeated_write()?;
         self.forwarder.forward(key.as_ref(), false, self.forwarder.limit, send).await
     }
 

@@ -24,14 +24,14 @@ pub(crate) mod relay;
 pub(crate) mod stream;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody as _};
 use axum::extract::{FromRequest as _, FromRequestParts, RawPathParams, Request, State};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
-use axum::http::{StatusCode, Uri, Version};
+use axum::http::{HeaderValue, StatusCode, Uri, Version};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use futures_util::future::OptionFuture;
@@ -43,7 +43,9 @@ use self::connection::Allowance;
 pub use self::listener::{Listener, serve};
 use self::relay::{Relay, check_outcome, from_status, marked_response};
 use self::stream::{Asked, Ending, Upgrade};
-use super::{Error, Node, Shard};
+use super::error::{RETRY, UNKNOWN, has_outcome};
+use super::forward::IS_REPEATED_READ;
+use super::{Error, Node, Shard, Store as _};
 use crate::Route;
 
 /// The query parameter that allows a follower to serve a request.
@@ -103,9 +105,11 @@ pub async fn metrics<S: Shard>(State(node): State<Node<S>>) -> Response {
 /// without that parameter run locally. Handlers must pass the same key to `read` and `write`, and return
 /// [`Error`] for their failures.
 ///
-/// A request is sent again if it certainly had no effect. After an unknown outcome, only methods that HTTP
-/// defines as idempotent are repeated, such as GET, PUT and DELETE. The body is buffered, up to the
-/// `DefaultBodyLimit` of an outer layer, or 2 MiB.
+/// A request is sent again if it certainly had no effect. After an unknown outcome, a write gets status 504; see
+/// [`forward_idempotent`]. A request with a safe method, such as GET, is repeated, but gets 504 if its handler then
+/// tries to write. The body is buffered, up to the `DefaultBodyLimit` of an outer layer, or 2 MiB.
+///
+/// The last entry of the header `Forwarded` has the client's address, if the server provides it, as [`serve`] does.
 ///
 /// Nodes talk HTTP/1.1, with the TLS settings of their [`MetaClient`](crate::MetaClient) if the owner has announced
 /// TLS; see [`Listener`]. A WebSocket, or a response of unknown length, ends when the key's owner changes or
@@ -121,15 +125,21 @@ pub fn forward<S: Shard, AppState: Clone + Send + Sync + 'static>(
     node: &Node<S>,
     key_parameter: &'static str,
 ) -> axum::Router<AppState> {
-    let proxy = Arc::new(Proxy {
-        node: node.clone(),
-        relay: Relay::new(Arc::clone(&node.forwarder), Allowance::ANY),
-        key_parameter,
-    });
-    routes.route_layer(from_fn(move |request: Request, next: Next| {
-        let proxy = Arc::clone(&proxy);
-        async move { proxy.relay.close_if_stopping(proxy.serve(request, next).await) }
-    }))
+    Proxy::new(node, key_parameter, false).wrap(routes)
+}
+
+/// Like [`forward`], but also repeats a write whose outcome is unknown. Use it for routes whose handlers skip a
+/// write that they have done before, as a request id allows. Storing a value is not enough: the second attempt could
+/// overwrite the write of another client. Combine both kinds of routes with `Router::merge`.
+///
+/// # Panics
+/// If `routes` has no route yet.
+pub fn forward_idempotent<S: Shard, AppState: Clone + Send + Sync + 'static>(
+    routes: axum::Router<AppState>,
+    node: &Node<S>,
+    key_parameter: &'static str,
+) -> axum::Router<AppState> {
+    Proxy::new(node, key_parameter, true).wrap(routes)
 }
 
 /// Reads a request's body within `limit`, up to the `DefaultBodyLimit` of an outer layer, or 2 MiB.
@@ -145,58 +155,105 @@ async fn read_body(request: Request, limit: Duration) -> Result<Bytes, Box<Respo
     }
 }
 
+/// Returns the request of a client for a local handler, with the client's address at the end of `Forwarded`.
+fn from_client(mut parts: Parts, body: Body) -> Request {
+    headers::append_forwarded(&mut parts.headers, &parts.extensions);
+    Request::from_parts(parts, body)
+}
+
 struct Proxy<S: Shard> {
     node: Node<S>,
     relay: Relay,
     key_parameter: &'static str,
+    /// Whether the service has declared that its writes may be repeated.
+    is_idempotent: bool,
+    /// The value of [`headers::PEER_TOKEN`].
+    token: Option<HeaderValue>,
 }
 
 impl<S: Shard> Proxy<S> {
+    fn new(node: &Node<S>, key_parameter: &'static str, is_idempotent: bool) -> Proxy<S> {
+        let (server, relay) = (&node.shared.server, Relay::new(Arc::clone(&node.forwarder), Allowance::ANY));
+        // All nodes know these random ids, and the service's clients do not.
+        let ids = format!("{:x}-{}", server.installation.load(Ordering::Relaxed), server.store.id());
+        let mut token = HeaderValue::try_from(ids.trim()).ok();
+        token.iter_mut().for_each(|token| token.set_sensitive(true));
+        Proxy { node: node.clone(), relay, key_parameter, is_idempotent, token }
+    }
+
+    fn wrap<AppState: Clone + Send + Sync + 'static>(
+        self,
+        routes: axum::Router<AppState>,
+    ) -> axum::Router<AppState> {
+        let proxy = Arc::new(self);
+        routes.route_layer(from_fn(move |request: Request, next: Next| {
+            let proxy = Arc::clone(&proxy);
+            async move { proxy.relay.close_if_stopping(proxy.serve(request, next).await) }
+        }))
+    }
+
     async fn serve(&self, request: Request, next: Next) -> Response {
         let (mut parts, body) = request.into_parts();
+        let token = parts.headers.remove(headers::PEER_TOKEN);
+        let is_repeated = parts.headers.remove(headers::REPEATED_READ).is_some();
         let parameters = match RawPathParams::from_request_parts(&mut parts, &()).await {
             Ok(parameters) => parameters,
             Err(rejection) => return rejection.into_response(),
         };
-        let request = Request::from_parts(parts.clone(), body);
         let Some((_, key)) = parameters.iter().find(|(name, _)| *name == self.key_parameter) else {
-            return next.run(request).await;
+            let response = self.run_locally(from_client(parts, body), next).await;
+            return response.unwrap_or_else(|status| from_status(&status));
         };
         if headers::is_forwarded(&parts.headers) {
-            return self.run_as_owner(key, request, next).await.unwrap_or_else(|status| from_status(&status));
+            let is_from_peer = token.is_some() && token == self.token;
+            let request =
+                if is_from_peer { Request::from_parts(parts, body) } else { from_client(parts, body) };
+            let response = self.run_attempt(key, request, next, is_repeated).await;
+            return response.unwrap_or_else(|status| from_status(&status));
         }
         let target = parts.uri.path_and_query().map_or("", |target| target.as_str());
         if let Err(why) = connection::check_head(target, &parts.headers) {
             return (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, format!("the request {why}\n"))
                 .into_response();
         }
-        let forwarder = &self.node.forwarder;
-        let body = match read_body(request, forwarder.limit).await {
-            Ok(body) => body,
-            Err(response) => return *response,
-        };
+        match read_body(Request::from_parts(parts.clone(), body), self.node.forwarder.limit).await {
+            Ok(body) => {
+                self.route(key, parts, body, next).await.unwrap_or_else(|status| from_status(&status))
+            }
+            Err(response) => *response,
+        }
+    }
+
+    /// Runs a client's request on a local follower or on the key's owner, and repeats it where that is safe.
+    async fn route(&self, key: &str, parts: Parts, body: Bytes, next: Next) -> Result<Response, Status> {
         let has_max_age = MaxAge::from_uri(&parts.uri).is_ok_and(|max_age| max_age.age.is_some());
         if has_max_age && parts.method.is_safe() && self.node.follows(key) {
-            let request = Request::from_parts(parts.clone(), Body::from(body.clone()));
-            if let Ok(response) = self.run_locally(request, next.clone()).await {
-                return response;
+            match self.run_locally(from_client(parts.clone(), Body::from(body.clone())), next.clone()).await {
+                Err(status) if has_outcome(&status, RETRY) => {}
+                response => return response,
             }
         }
-        let is_idempotent = parts.method.is_idempotent();
+        let may_have_run = &AtomicBool::new(false);
         let send = |route: Route| {
             let (parts, body, next) = (parts.clone(), Body::from(body.clone()), next.clone());
             async move {
-                let request = Request::from_parts(parts, body);
-                match route.node_id == self.node.id() {
-                    true => self.run_as_owner(key, request, next).await,
-                    false => self.send_to_owner(key, &route, request).await,
+                // An attempt counts from its start, because the forwarder may abandon it.
+                let had_run = may_have_run.swap(true, Ordering::Relaxed);
+                let is_repeated = had_run && !self.is_idempotent;
+                let response = match route.node_id == self.node.id() {
+                    true => self.run_attempt(key, from_client(parts, body), next, is_repeated).await,
+                    false => {
+                        self.send_to_owner(key, &route, Request::from_parts(parts, body), is_repeated).await
+                    }
+                };
+                if response.as_ref().is_err_and(|status| has_outcome(status, RETRY)) {
+                    may_have_run.store(had_run, Ordering::Relaxed);
                 }
+                response
             }
         };
-        forwarder
-            .forward(key.as_bytes(), is_idempotent, forwarder.limit, send)
-            .await
-            .unwrap_or_else(|status| from_status(&status))
+        let (forwarder, is_repeatable) = (&self.node.forwarder, self.is_idempotent || parts.method.is_safe());
+        forwarder.forward(key.as_bytes(), is_repeatable, forwarder.limit, send).await
     }
 
     async fn send_to_owner(
@@ -204,6 +261,7 @@ impl<S: Shard> Proxy<S> {
         key: &str,
         route: &Route,
         mut request: Request,
+        is_repeated: bool,
     ) -> Result<Response, Status> {
         if !headers::count_hop(&mut request) {
             return Ok(StatusCode::NO_CONTENT.into_response());
@@ -213,11 +271,30 @@ impl<S: Shard> Proxy<S> {
         let is_upgrade = headers::wants_upgrade(&parts.headers);
         headers::remove_hop_by_hop(&mut parts.headers, is_upgrade);
         headers::append_forwarded(&mut parts.headers, &parts.extensions);
+        parts.headers.extend(self.token.clone().map(|token| (headers::PEER_TOKEN, token)));
+        parts.headers.extend(is_repeated.then(|| (headers::REPEATED_READ, HeaderValue::from_static("1"))));
         self.relay.send(key.as_bytes(), route, Request::from_parts(parts, body)).await
     }
 
     async fn run_locally(&self, request: Request, next: Next) -> Result<Response, Status> {
         self.node.handle(async { check_outcome(next.run(request).await).await }).await
+    }
+
+    /// Runs the handler as the key's owner. If the request `is_repeated` as a read, the handler cannot write.
+    async fn run_attempt(
+        &self,
+        key: &str,
+        request: Request,
+        next: Next,
+        is_repeated: bool,
+    ) -> Result<Response, Status> {
+        match IS_REPEATED_READ.scope(is_repeated, self.run_as_owner(key, request, next)).await {
+            // A further attempt would end in the same way, so the response has no mark.
+            Err(status) if is_repeated && has_outcome(&status, UNKNOWN) => {
+                Ok((StatusCode::GATEWAY_TIMEOUT, format!("{}\n", status.message())).into_response())
+            }
+            response => response,
+        }
     }
 
     /// Runs the handler, and ends its stream together with the state that the handler saw.
@@ -256,15 +333,11 @@ impl<S: Shard> Proxy<S> {
 
 impl IntoResponse for Error {
     fn into_response(self) -> Response {
-        match (self.outcome(), &self) {
-            (Some(outcome), _) => marked_response(outcome, &self.to_string()),
-            (None, Error::Rejected(_)) => {
-                (StatusCode::UNPROCESSABLE_ENTITY, format!("{self}\n")).into_response()
-            }
-            (None, _) => {
-                tracing::error!(error = %self, "a request failed");
-                (StatusCode::INTERNAL_SERVER_ERROR, format!("{self}\n")).into_response()
-            }
-        }
+        let code = match (self.outcome(), &self) {
+            (Some(outcome), _) => return marked_response(outcome, &self.into_response_text()),
+            (None, Error::Rejected(_)) => StatusCode::UNPROCESSABLE_ENTITY,
+            (None, _) => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        (code, format!("{}\n", self.into_response_text())).into_response()
     }
 }

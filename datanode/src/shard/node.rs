@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use metasrv_client::MetaClient;
@@ -23,6 +23,7 @@ use super::server::Server;
 use super::{Error, NodeOptions, Result, Shard, Store as _};
 use crate::heartbeat::storage_offers::Rejection;
 use crate::lease::write_health::DECISIVE_CHECKS;
+use crate::mutex::lock;
 use crate::{
     FollowerStatus, HeartbeatTask, HeartbeatTaskOptions, NotAdmitted, RegionAliveKeeper, SystemClock,
     TaskEnd, WriteGuard, WriteHealth,
@@ -50,6 +51,9 @@ const CLOSE_WAIT: Duration = Duration::from_secs(1);
 
 const START_POLL: Duration = Duration::from_millis(5);
 
+/// Minimum time between two log lines about requests that failed with [`Error::Retry`].
+const RETRY_LOG_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Compares the state in memory with a freshly loaded one, and describes any difference.
 pub(crate) type Compare<S> = fn(&S, &S) -> Option<String>;
 
@@ -69,6 +73,7 @@ pub(super) struct Shared<S: Shard> {
     pub compare: Option<Compare<S>>,
     /// The first difference that `compare` found.
     pub mismatch: OnceLock<String>,
+    retry_logged_at: Mutex<Option<Instant>>,
 }
 
 struct Running {
@@ -153,7 +158,8 @@ impl<S: Shard> Node<S> {
             check_stored(S::KEYSPACE, declared, server.stored_kind().await?)?;
         }
 
-        let shared = Arc::new(Shared { server, keeper, compare, mismatch: OnceLock::new() });
+        let (mismatch, retry_logged_at) = Default::default();
+        let shared = Arc::new(Shared { server, keeper, compare, mismatch, retry_logged_at });
         let forwarder = Arc::new(Forwarder::for_shard(client, Arc::clone(&shared.server)));
         let mut background = JoinSet::new();
         background.spawn(Arc::clone(&forwarder).prefetch_routes());
@@ -283,6 +289,29 @@ impl<S: Shard> Shared<S> {
         }
     }
 
+    /// Logs an error that may have the store's text, and returns the one for the request's caller.
+    pub fn conceal(&self, region: RegionId, error: &Error) -> Error {
+        let concealed = error.concealed();
+        match error {
+            _ if concealed == *error => {}
+            // During an outage, each request fails many times.
+            Error::Retry(_) => {
+                let logged_at = &mut *lock(&self.retry_logged_at);
+                if logged_at.is_none_or(|at| at.elapsed() >= RETRY_LOG_INTERVAL) {
+                    *logged_at = Some(Instant::now());
+                    tracing::warn!(%region, %error, "a request failed without effect");
+                }
+            }
+            // Most unit tests collect no log.
+            Error::Failed(_) if self.compare.is_some() && !tracing::dispatcher::has_been_set() => {
+                eprintln!("a request for region {region} failed: {error}");
+            }
+            Error::Failed(_) => tracing::error!(%region, %error, "a request failed"),
+            _ => tracing::warn!(%region, %error, "a request failed"),
+        }
+        concealed
+    }
+
     /// Returns whether the node keeps its regions despite failed probes, because its checks report the fault
     /// to metasrv. Only metasrv can tell whether another node would do better.
     fn defers_to_metasrv(&self) -> bool {
@@ -357,7 +386,7 @@ async fn wait_for_metasrv<S: Shard>(
                 let (peers, id) = (client.peers().join(","), client.member_id());
                 return Err(Error::Retry(format!(
                     "metasrv at {peers} did not accept datanode {id} within {limit:?}. Check that metasrv is \
-                     running, and that no other process uses this id: `metactl --metasrv {peers} node list`"
+                     running, and that no other process uses this id: `metactl node list`"
                 )));
             }
             None => {}

@@ -105,7 +105,8 @@ impl Process {
     /// # Errors
     /// As for [`Node::start`].
     pub async fn join<S: Shard>(self, store: S::Store) -> Result<(Node<S>, Listener)> {
-        Ok((Node::start_with(self.client, self.addr, store, self.options).await?, self.listener))
+        let listener = self.listener.with_keyspace(self.client.config().cluster_id, S::KEYSPACE);
+        Ok((Node::start_with(self.client, self.addr, store, self.options).await?, listener))
     }
 
     async fn from_settings(settings: &Reader) -> Result<Process> {

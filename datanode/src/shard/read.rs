@@ -13,7 +13,7 @@ use super::metrics::Operation;
 use super::node::{ADMIT_WAIT, Node, REOPEN_POLL, Shared};
 use super::region::Region;
 use super::{Error, Result, Shard, Store as _};
-use crate::{NotConfirmed, ReadGuard, RegionId, RequestKind};
+use crate::{NotConfirmed, NotFollowing, ReadGuard, RegionId, RequestKind};
 
 impl<S: Shard> Node<S> {
     /// Calls `view` on the state of the key's region, and returns its result. The state includes every write
@@ -79,7 +79,14 @@ impl<S: Shard> Shared<S> {
         age: Duration,
         view: impl FnOnce(&S) -> T,
     ) -> Result<T> {
-        let refused = |refusal: crate::NotFollowing| Error::Retry(refusal.to_string());
+        let refused = |refusal| match refusal {
+            // The reason may have the store's text.
+            NotFollowing::TooStale { why, .. } => {
+                tracing::debug!(%region, why, "a follower is too far behind for a read");
+                Error::Retry(format!("the follower of region {region} is too far behind"))
+            }
+            refusal => Error::Retry(refusal.to_string()),
+        };
         let guard = self.keeper.follower_guard(region, Some(key), age).await.map_err(refused)?;
         let output = copy.view(guard.epoch(), key, view);
         guard.check().map_err(refused)?;
@@ -118,11 +125,13 @@ impl<S: Shard> Shared<S> {
                     return Ok(output);
                 }
                 Err(NotConfirmed::Replaced { newest, .. }) => Error::Fenced { newest },
-                Err(unknown) => Error::Retry(unknown.to_string()),
+                Err(NotConfirmed::Unknown { region, error }) => {
+                    Error::Retry(format!("cannot check whether region {region} has a newer writer: {error}"))
+                }
             };
             record_outcome(request, Some(&error));
             self.give_up_if_fenced(&region, &error);
-            Err(error)
+            Err(self.conceal(region.claim.region, &error))
         };
         tokio::select! {
             biased;

@@ -48,7 +48,7 @@ impl<S: Shard> Shared<S> {
         } else if !matches!(error, Error::Retry(_)) || !self.is_store_down().await {
             self.give_up(region, &why);
         }
-        Err(Error::Retry(why))
+        Err(self.conceal(id, &Error::Retry(why)))
     }
 
     async fn load_again(&self, region: &Region<S>) -> Result<()> {

@@ -47,6 +47,10 @@ pub struct PoolStatus {
 /// The runtime limits the time of each call by dropping its future. Return
 /// [`Error::Retry`](super::Error::Retry) while the store is unavailable, and wrap each network request in
 /// [`wait_for_io`](super::wait_for_io).
+///
+/// The text of an error reaches metasrv's events and `metactl status`, so log rows and passwords instead of
+/// including them. Clients see only the text of an [`Error::Rejected`](super::Error::Rejected) from a method of
+/// [`Store::Tx`], so give that one a fixed text.
 pub trait Store: Send + Sync + 'static {
     /// The store's transaction type. Dropping a transaction must roll it back.
     type Tx: Send + Sync + 'static;
@@ -112,9 +116,8 @@ pub trait Store: Send + Sync + 'static {
         async { Ok(()) }
     }
 
-    /// Returns the interface that lists the recorded ranges, if the store has one. Without it, stop all nodes
-    /// before you restore a snapshot of metasrv: metasrv cannot fence regions that were created after the
-    /// snapshot.
+    /// Returns the interface that lists the recorded ranges, if the store has one. Without it, a restore of metasrv
+    /// holds all keys until `metactl snapshot confirm`, and cannot fence regions that were created after the snapshot.
     fn recovery(&self) -> Option<&dyn Recovery> {
         None
     }

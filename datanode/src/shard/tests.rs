@@ -6,6 +6,7 @@ mod forwarding;
 mod guarantees;
 #[cfg(feature = "http")]
 mod http;
+mod leaks;
 mod lifecycle;
 mod memory;
 mod outages;

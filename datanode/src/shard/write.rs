@@ -10,7 +10,7 @@ use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::error::{catch_panic, not_admitted, record_outcome};
-use super::forward::PossibleWrite;
+use super::forward::{PossibleWrite, refuse_repeated_write};
 use super::metrics::{Operation, ReloadCause};
 use super::node::{ADMIT_WAIT, Node, REOPEN_POLL, Shared};
 use super::region::Region;
@@ -61,7 +61,8 @@ impl<S: Shard> Node<S> {
     ///
     /// # Errors
     /// [`Error::Retry`] if another node owns the key; see [`Node::forward`]. It is also returned if the region
-    /// is [overloaded](Error::is_overloaded). Only [`Error::Unknown`] may have written something.
+    /// is [overloaded](Error::is_overloaded). Only [`Error::Unknown`] may have written something. Of the errors
+    /// that `work` returns, only [`Error::Rejected`] keeps its text. The text of the others is logged.
     ///
     /// # Panics
     /// Under `TestMetasrv::node`, if the change disagrees with the store.
@@ -85,11 +86,13 @@ impl<S: Shard> Shared<S> {
         key: &[u8],
         work: impl AsyncFnOnce(Turn<'_, S>) -> Result<(Option<S::Change>, T)>,
     ) -> Result<T> {
+        refuse_repeated_write()?;
         let began = Instant::now();
         let permit = self.step("get its turn", self.permit(key)).await;
         self.server.metrics.observe(Operation::Queue, began, permit.as_ref().err());
         let permit = permit?;
-        let request = self.keeper.track_request(permit.guard.region(), RequestKind::Write);
+        let region = permit.guard.region();
+        let request = self.keeper.track_request(region, RequestKind::Write);
         let prepared = tokio::select! {
             biased;
             prepared = Box::pin(self.prepare(&permit.region, key, work)) => prepared,
@@ -101,10 +104,11 @@ impl<S: Shard> Shared<S> {
         let (prepared, output) = match prepared {
             Ok(prepared) => prepared,
             Err(error) => {
-                if matches!(error, Error::Rejected(_)) {
-                    permit.region.queue.record(permit.acquired_at.elapsed());
-                }
                 record_outcome(request, Some(&error));
+                if !matches!(error, Error::Rejected(_)) {
+                    return Err(self.conceal(region, &error));
+                }
+                permit.region.queue.record(permit.acquired_at.elapsed());
                 return Err(error);
             }
         };
@@ -121,7 +125,7 @@ impl<S: Shard> Shared<S> {
         {
             write.had_no_effect();
         }
-        committed?.map(|()| output)
+        committed?.map(|()| output).map_err(|error| self.conceal(region, &error))
     }
 
     async fn step<T>(&self, goal: &str, step: impl Future<Output = Result<T>>) -> Result<T> {
@@ -167,7 +171,11 @@ impl<S: Shard> Shared<S> {
             }
             _ => {}
         }
-        begun.inspect_err(|error| self.give_up_if_fenced(region, error))
+        begun.inspect_err(|error| self.give_up_if_fenced(region, error)).map_err(|error| match error {
+            // The caller gets the text of a rejection.
+            Error::Rejected(_) => self.conceal(region.claim.region, &error),
+            error => error,
+        })
     }
 
     async fn prepare<T>(

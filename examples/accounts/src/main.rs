@@ -101,7 +101,7 @@ async fn get_balance(
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
+    datanode::log_to_stderr();
     let mut arguments: Vec<String> = std::env::args().collect();
     // The short form is `accounts NODE_ID HOST:PORT METASRV POSTGRES_URL`. For the flags, run `accounts --help`.
     if arguments.len() >= 5 && !arguments[1].starts_with('-') {
@@ -118,7 +118,7 @@ async fn main() -> anyhow::Result<()> {
         .route("/metrics", get(http::metrics))
         .route("/accounts/{name}", get(get_balance))
         .route("/accounts/{name}/deposits/{id}", put(put_deposit));
-    // Each request runs on the process that owns its account.
-    let app = http::forward(routes, &node, "name").with_state(node.clone());
+    // Each request runs on the process that owns its account. A deposit may be repeated, because it has an id.
+    let app = http::forward_idempotent(routes, &node, "name").with_state(node.clone());
     Ok(node.run(http::serve(listener, app)).await?)
 }

@@ -49,4 +49,12 @@ async fn any_node_takes_any_request_and_returns_business_errors() {
         assert_eq!(request(addr, "GET", "/accounts/nobody", "").await.unwrap(), (200, "0".to_owned()));
     }
     assert_eq!(service.database.number("SELECT count(*) FROM deposits WHERE name = 'adá/'").await, 3);
+
+    let change = "ALTER TABLE accounts ADD pin text DEFAULT 'secret', ADD CHECK (balance <= 1000)";
+    service.database.execute(change).await;
+    for addr in &service.addrs {
+        let refusal = request(addr, "PUT", "/accounts/ada/deposits/large", "1050").await.unwrap();
+        assert_eq!(refusal, (422, "the store rejected a value; the service's log has the cause".to_owned()));
+    }
+    service.nodes[0].wait_for_log("1050, secret").await;
 }

@@ -83,7 +83,7 @@ async fn forwarding_over_grpc_repeats_only_what_is_safe() {
         ("unavailable", true, Code::Unavailable, 1, 0),
         ("moving", false, Code::Ok, 2, 1),
         ("refused", false, Code::Ok, 2, 1),
-        ("reset once", false, Code::Unavailable, 1, 1),
+        ("reset once", false, Code::Unknown, 1, 1),
         ("reset and repeat", true, Code::Ok, 2, 1),
     ] {
         assert_eq!(put(&other, name, is_idempotent).await, (code, attempts), "{name}");

@@ -10,6 +10,12 @@ use axum::response::Response;
 /// The id of the node that forwarded a request.
 pub const FORWARDED_BY: HeaderName = HeaderName::from_static("metasrv-forwarded");
 
+/// Shows that a request comes from a node of the same service. Clients and handlers never see its value.
+pub(super) const PEER_TOKEN: HeaderName = HeaderName::from_static("metasrv-peer");
+
+/// Marks a request that is repeated as a read, and so must not write.
+pub(super) const REPEATED_READ: HeaderName = HeaderName::from_static("metasrv-repeated");
+
 /// Headers that describe one connection, even if `Connection` does not name them.
 const HOP_BY_HOP: [&str; 7] =
     ["connection", "expect", "keep-alive", "proxy-connection", "te", "transfer-encoding", "upgrade"];

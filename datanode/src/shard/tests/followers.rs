@@ -223,7 +223,8 @@ async fn a_follower_that_cannot_catch_up_after_its_loads_is_reported() {
         added = trio.metasrv.add_follower(trio.region, 2) => added,
         never = write => never,
     };
-    assert!(added.unwrap_err().to_string().contains("cannot be decoded: unknown variant"));
+    let why = added.unwrap_err().to_string();
+    assert!(why.contains("cannot be decoded") && !why.contains("unknown variant"), "{why}");
     assert_eq!(trio.loads()[1], 3);
 }
 

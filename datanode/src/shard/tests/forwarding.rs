@@ -33,7 +33,7 @@ async fn only_an_idempotent_request_is_repeated_after_an_unknown_outcome() {
     let World { nodes, metasrv: _metasrv, .. } = World::start().await;
     let reset = Status::from_error(Box::new(std::io::Error::from(std::io::ErrorKind::ConnectionReset)));
     for unknown in [Error::Unknown("lost".to_owned()).into(), reset] {
-        assert_eq!(attempts(&nodes[1], false, Status::clone(&unknown)).await, (Err(Code::Unavailable), 1));
+        assert_eq!(attempts(&nodes[1], false, Status::clone(&unknown)).await, (Err(Code::Unknown), 1));
         assert_eq!(attempts(&nodes[1], true, unknown).await, (Ok(()), 2));
     }
     let refused = Status::from_error(Box::new(tonic::ConnectError("refused".into())));
@@ -51,7 +51,7 @@ async fn a_handler_that_has_committed_is_not_repeated() {
         Ok(count(&nodes[0], "z").await?)
     };
     let status = nodes[1].forward("a", |_| nodes[0].handle(handler())).await.unwrap_err();
-    assert_eq!((status.code(), stores[0].row("a")), (Code::Unavailable, 1), "{status}");
+    assert_eq!((status.code(), stores[0].row("a")), (Code::Unknown, 1), "{status}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -66,7 +66,7 @@ async fn a_handler_that_has_forwarded_a_write_is_not_repeated() {
         Err::<(), Status>(Error::Retry("moving".to_owned()).into())
     };
     let status = nodes[1].forward("a", |_| nodes[0].handle(handler())).await.unwrap_err();
-    assert_eq!((status.code(), stores[0].row("z")), (Code::Unavailable, 1), "{status}");
+    assert_eq!((status.code(), stores[0].row("z")), (Code::Unknown, 1), "{status}");
 
     let not_sent = nodes[0].forward("z", async |_| Err::<(), Status>(Error::Retry("down".to_owned()).into()));
     assert_eq!(nodes[0].handle(not_sent).await.unwrap_err().code(), Code::FailedPrecondition);
@@ -77,7 +77,7 @@ async fn a_refusal_under_overload_does_not_hide_an_unknown_attempt() {
     let World { nodes, metasrv: _metasrv, .. } = World::start().await;
     let mut replies = [Error::Unknown("lost".to_owned()), Error::overloaded("busy")].into_iter();
     let send = |_| std::future::ready(Err::<(), Status>(replies.next().unwrap().into()));
-    assert_eq!(nodes[1].forward_idempotent("a", send).await.unwrap_err().code(), Code::Unavailable);
+    assert_eq!(nodes[1].forward_idempotent("a", send).await.unwrap_err().code(), Code::Unknown);
 }
 
 #[tokio::test(start_paused = true)]

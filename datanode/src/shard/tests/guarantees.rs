@@ -150,14 +150,14 @@ async fn a_bounded_read_asks_the_store_once_for_each_age() {
     assert_eq!((increment(&nodes[0], "a").await, read().await), (Ok(1), Ok(1)));
     stores[0].link().is_down = true;
     sleep(SECOND).await;
-    assert_retry(read().await, "the link is down");
+    assert_retry(read().await, "unavailable");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_write_ends_within_its_limits() {
     let World { nodes, stores, metasrv: _metasrv, .. } = World::start().await;
     let began = Instant::now();
-    assert_retry(increment_slowly(&nodes[0], "a", 60 * SECOND).await, "within 3s");
+    assert_retry(increment_slowly(&nodes[0], "a", 60 * SECOND).await, "unavailable");
     stores[0].link().commit_time = 60 * SECOND;
     assert!(matches!(increment(&nodes[0], "a").await, Err(Error::Unknown(_))));
     assert_eq!(began.elapsed().as_secs(), 6);
@@ -189,7 +189,7 @@ async fn a_panic_in_work_writes_nothing() {
         turn.tx.set(turn.place, 7);
         panic!("planted");
     });
-    assert_eq!(write.await, Err(Error::failed("the write panicked: planted")));
+    assert!(matches!(write.await, Err(Error::Failed(_))));
     assert_eq!((stores[0].row("a"), increment(&nodes[0], "a").await), (0, Ok(1)));
 }
 

@@ -56,7 +56,7 @@ async fn without_probes_a_node_keeps_its_regions() {
     let world = World::start_with(NodeOptions { probe_interval: None, ..NodeOptions::default() }).await;
     world.stores[0].link().is_down = true;
     world.metasrv.advance(30 * SECOND).await;
-    assert_retry(increment(&world.nodes[0], "a").await, "the link is down");
+    assert_retry(increment(&world.nodes[0], "a").await, "unavailable");
     world.stores[0].link().is_down = false;
     assert_eq!(increment(&world.nodes[0], "a").await, Ok(1));
 }

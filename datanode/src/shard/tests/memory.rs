@@ -32,6 +32,8 @@ pub struct Database {
 #[derive(Clone, Default)]
 pub struct Link {
     pub is_down: bool,
+    /// The error of every call.
+    pub failure: Option<Error>,
     /// Makes the next commit return `Unknown`, after it is stored (`true`) or without being stored (`false`).
     pub lose_commit: Option<bool>,
     pub commit_time: Duration,
@@ -102,6 +104,9 @@ impl Memory {
     }
 
     fn database(&self) -> Result<MutexGuard<'_, Database>> {
+        if let Some(error) = self.link().failure.clone() {
+            return Err(error);
+        }
         if self.link().is_down {
             Err(Error::Retry("the link is down".to_owned()))
         } else {

@@ -30,7 +30,7 @@ async fn an_outage_for_all_nodes_keeps_every_route_and_loses_nothing() {
         } else {
             world.stores[1].link().is_down = false;
         }
-        assert_retry(increment(&world.nodes[0], "a").await, "the link is down");
+        assert_retry(increment(&world.nodes[0], "a").await, "unavailable");
         world.metasrv.advance(SECOND).await;
     }
     assert!(world.nodes[0].write_health().failed_checks > 100);

@@ -40,6 +40,7 @@ async fn start_node(metasrv: &TestMetasrv, id: u64, store: Memory) -> String {
         ([("content-type", content_type)], Body::from_stream(first.chain(stream::pending())))
     };
     let routes = axum::Router::new()
+        .route("/headers", any(headers))
         .route("/{key}/headers", any(headers))
         .route("/{key}/socket", get(socket))
         .route("/{key}/events", any(async move || endless("text/event-stream")))
@@ -107,6 +108,22 @@ async fn a_forwarded_message_has_the_headers_that_a_gateway_must_send() {
         for addr in &addrs[..2] {
             let (_, response) = send(addr, "GET /a/headers", &"a: b\r\n".repeat(count), "\r\n\r\n").await;
             assert!(response.starts_with(status), "{count}: {response}");
+        }
+    }
+}
+
+/// Sends a made-up address to the owner, to another node and to a route without a key, with and without a node's marks.
+#[tokio::test]
+async fn a_client_cannot_choose_its_address() {
+    let (_metasrv, _, addrs) = start().await;
+    let marks = "metasrv-forwarded: 3\r\nvia: 1.1 metasrv-3\r\n";
+    for extra in ["", marks, &format!("{marks}metasrv-peer: 0-memory\r\n"), "metasrv-peer: 0\r\n"] {
+        for (addr, path) in [(0, "/a/headers"), (1, "/a/headers"), (1, "/headers")] {
+            let headers = format!("forwarded: for=10.9.9.9\r\n{extra}");
+            let (_, response) = send(&addrs[addr], &format!("GET {path}"), &headers, "}.").await;
+            let entries = response.split(r#""forwarded": ""#).skip(1).filter_map(|it| it.split('"').next());
+            assert_eq!(Vec::from_iter(entries), ["for=10.9.9.9", "for=127.0.0.1"], "{response}");
+            assert!(!response.contains("metasrv-peer"), "{response}");
         }
     }
 }
