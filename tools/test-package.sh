@@ -23,6 +23,7 @@ for install in 'dpkg -i /dist/*.deb' 'groupadd metasrv; dpkg -i /dist/*.deb' 'ta
     echo "== $install"
     docker run --rm --interactive --init --network none --volume "$dist:/dist:ro" --env "INSTALL=$install" $image sh -eu <<'END'
 eval "$INSTALL"
+[ "$(find /etc /usr/local/etc -name datanode.env -printf %m)" = 600 ]
 systemd-analyze verify --man=no metasrv.service datanode.service metasrv-snapshot.service metasrv-snapshot.timer datanode-sweep.service datanode-sweep.timer
 case $INSTALL in *dpkg*)
     systemctl is-enabled datanode-sweep.timer
@@ -56,9 +57,10 @@ tar -C "$dist/static" -c metasrv metactl datanode | docker import - "$name" >/de
 docker network create --internal "$name" >/dev/null
 # Docker's own name server knows the aliases. The one on loopback does not exist, so no query leaves the network.
 contained() { docker run --label "$name" --network "$name" --dns 127.0.0.1 "$@"; }
-contained --detach --network-alias meta "$name" /metasrv serve --embedded /meta --grpc-addr 0.0.0.0:3002 --advertise-addr meta:3002
+contained --detach --network-alias meta "$name" /metasrv serve --embedded /meta \
+    --grpc-addr 0.0.0.0:3002 --advertise-addr meta:3002 --allow-plaintext
 contained --detach --network-alias node "$name" /datanode run --node-id 1 --metasrv meta:3002 --data /data \
-    --grpc-addr 0.0.0.0:4001 --advertise-addr node:4001
+    --grpc-addr 0.0.0.0:4001 --advertise-addr node:4001 --allow-plaintext
 for _ in $(seq 30); do
     contained "$name" /metactl --metasrv meta:3002 keyspace create users --hash --regions 2 --wait --timeout 30s && break
     sleep 1

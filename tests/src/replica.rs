@@ -85,9 +85,12 @@ impl Replica {
         ];
         arguments.extend(self.arguments.iter().cloned());
         let namespace = self.place.namespace.as_deref();
-        let process =
-            Process::start_in(namespace, &self.name, &self.programs.path("metasrv"), arguments, directory);
-        self.process = Some(process);
+        // Releases that lack this setting ignore its variable, but refuse its flag.
+        let plaintext = (!metasrv_settings::address::is_loopback(&self.place.host))
+            .then(|| ("METASRV_ALLOW_PLAINTEXT".to_owned(), "true".to_owned()));
+        let (variables, program) = (plaintext.as_slice(), self.programs.path("metasrv"));
+        self.process =
+            Some(Process::start_with(namespace, variables, &self.name, &program, arguments, directory));
     }
 
     /// Changes the value of one of its flags, for the next start.

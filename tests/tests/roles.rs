@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
+use metasrv_proto::admin::key_value_client::KeyValueClient;
+use metasrv_proto::admin::key_value_stream_client::KeyValueStreamClient;
 use metasrv_proto::admin::{
-    AcceptLossRequest, CertifyCrashRequest, CertifyEndRequest, ConfirmRestoreRequest, DrainNodeRequest,
-    FencingRequest, LeaveRequest, OfferStorageRequest, RebalanceRequest, RecoverRequest,
-    ReportStartFailureRequest,
+    AcceptLossRequest, CertifyCrashRequest, CertifyEndRequest, ConfirmRestoreRequest, DeleteRequest,
+    DrainNodeRequest, FencingRequest, GetRequest, LeaveRequest, OfferStorageRequest, PutRequest,
+    RebalanceRequest, RecoverRequest, ReportStartFailureRequest, ScanRequest, StreamedPut,
 };
 use metasrv_tests::binaries::binary;
 use metasrv_tests::http::Client;
@@ -14,16 +16,22 @@ use metasrv_tests::metactl::run;
 use metasrv_tests::node::Identity;
 use metasrv_tests::ports::free_port;
 use metasrv_tests::secured::{Secured, channel};
+use metasrv_tests::sidecar::Apps;
+use metasrv_tests::wait::eventually;
 use metasrv_tls::ClientTls;
 use prost::Message;
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 
+const SOON: Duration = Duration::from_secs(30);
+
 /// The certificates under test, with their identities.
-const ROLES: [(&str, &[&str]); 8] = [
+const ROLES: [(&str, &[&str]); 10] = [
     ("viewer", &["viewer"]),
     ("viewer+frontend", &["viewer", "frontend"]),
     ("nobody", &[]),
+    ("malformed", &["datanode/1", "operator/", "prometheus"]),
+    ("sidecar", &["sidecar/0/jobs"]),
     ("frontend", &["frontend"]),
     ("node", &["datanode/0/1"]),
     ("peer", &["replica"]),
@@ -31,13 +39,13 @@ const ROLES: [(&str, &[&str]); 8] = [
     ("root", &["admin"]),
 ];
 
-const EVERYONE: &str = "viewer viewer+frontend nobody frontend node peer ada root";
+const EVERYONE: &str = "viewer viewer+frontend nobody malformed sidecar frontend node peer ada root";
 const READERS: &str = "viewer viewer+frontend ada root";
 const OPERATORS: &str = "ada root";
 
 /// Who may make each call. A method with `?` gets a request that only inspects, and all others one that would change
 /// something if it can. The methods of `KeyValue` and `KeyValueStream` are on the datanode's port.
-const CALLS: [(&str, &str); 10] = [
+const CALLS: [(&str, &str); 11] = [
     (EVERYONE, "Heartbeat/AskLeader Routes/Watch Keyspaces/List Keyspaces/Locate KeyValue/Status"),
     (
         READERS,
@@ -51,10 +59,9 @@ const CALLS: [(&str, &str); 10] = [
         "viewer viewer+frontend peer ada root",
         "Overview/Watch Overview/FindRegions Overview/ListBusiestRegions Overview/ListHotRegions Overview/ReadNodeRecords",
     ),
-    (
-        "viewer+frontend nobody frontend node peer ada root",
-        "KeyValue/Put KeyValue/Delete KeyValue/Get KeyValue/Scan KeyValueStream/Put",
-    ),
+    ("viewer+frontend frontend node ada root", "KeyValue/Put KeyValue/Delete KeyValue/Get KeyValue/Scan"),
+    // Each put on the stream is checked again.
+    ("viewer+frontend sidecar frontend node ada root", "KeyValueStream/Put"),
     ("node ada root", "Operations/RecordBackup"),
     ("node", "Heartbeat/Heartbeat Supervisor/CertifyEnd Supervisor/CertifyCrash Supervisor/OfferStorage"),
     ("node", "Supervisor/ReportStartFailure"),
@@ -213,4 +220,80 @@ async fn a_viewer_runs_the_commands_that_inspect_and_reaches_no_data() {
     assert_eq!(secured.page(0, Some("viewer"), "/metrics").await.unwrap().status, 200);
     let tls = ClientTls::with_protocol(secured.files("viewer"), b"http/1.1").unwrap();
     assert_eq!(Client::new(&http).with_tls(tls).request("GET", "/metrics", "").await.unwrap().status, 200);
+}
+
+/// Makes each call for data on one region, and returns their codes. A read may be served by a follower.
+async fn data_calls(channel: Channel, region_id: u64) -> [Code; 5] {
+    fn code<T>(result: Result<T, tonic::Status>) -> Code {
+        result.map_or_else(|status| status.code(), |_| Code::Ok)
+    }
+    let (mut client, key, max_age_ms) =
+        (KeyValueClient::new(channel.clone()), || b"k".to_vec(), Some(60_000));
+    let put = PutRequest { region_id, key: key(), value: key() };
+    let puts = tokio_stream::iter([StreamedPut { id: 1, put: Some(put.clone()) }]);
+    let streamed = match KeyValueStreamClient::new(channel).put(puts).await {
+        Ok(outcomes) => outcomes.into_inner().message().await.unwrap().unwrap().code.into(),
+        Err(status) => status.code(),
+    };
+    [
+        code(client.get(GetRequest { region_id, key: key(), max_age_ms }).await),
+        code(client.scan(ScanRequest { region_id, limit: 1, max_age_ms, ..Default::default() }).await),
+        code(client.put(put).await),
+        code(client.delete(DeleteRequest { region_id, key: key() }).await),
+        streamed,
+    ]
+}
+
+/// Sends every call by region id to the writer and the follower of two keyspaces, and to a region without a keyspace.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sidecar_reaches_only_its_keyspace_in_the_key_value_store() {
+    let (secured, ports) = (Secured::start(1, 0).await, [free_port(), free_port()]);
+    let _datanodes = [
+        secured.datanode_at(1, "datanode-1", ports[0], &[]),
+        secured.datanode_at(2, "datanode-2", ports[1], &[]),
+    ];
+    secured.connected(2).await;
+    let connect = |role: &str| ports.map(|port| channel(port, ClientTls::new(secured.files(role)).ok()));
+    for (role, identity) in [("own", "sidecar/0/own"), ("elsewhere", "sidecar/1/own")] {
+        issue(&secured, role, &[identity]);
+    }
+    let (frontend, sidecar, elsewhere) = (connect("frontend"), connect("own"), connect("elsewhere"));
+    // The datanodes know the first keyspace's name before the second exists.
+    for (region, create, is_own) in [
+        (1, "keyspace create other --hash --regions 1", false),
+        (2, "keyspace create own --hash --regions 1", true),
+        (3, "region create --count 1", false),
+    ] {
+        secured.command(&format!("{create} --followers 1 --wait --timeout 25s")).await.unwrap();
+        for node in 0..2 {
+            let served = eventually(SOON, "the writer or the follower serves reads", async || {
+                let codes = data_calls(frontend[node].clone(), region).await;
+                if codes[..2] == [Code::Ok; 2] { Ok(codes) } else { Err(format!("{codes:?}")) }
+            });
+            let (served, denied) = (served.await, [Code::PermissionDenied; 5]);
+            let found = data_calls(sidecar[node].clone(), region).await;
+            assert_eq!(found, if is_own { served } else { denied }, "{create}, datanode {}", node + 1);
+            assert_eq!(data_calls(elsewhere[node].clone(), region).await, denied, "{create}");
+        }
+    }
+}
+
+/// Sends a request with each certificate to a sidecar. `/metrics` is a path of the application there, so it is not exempt.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sidecar_serves_only_certificates_that_cover_its_keyspace() {
+    let secured = Secured::start(1, 0).await;
+    let mut apps = Apps::new(secured.directory(), &secured.enrol_sidecars("jobs"));
+    let sidecar = apps.start("--regions 1 --route /keys/{key}").await;
+    secured.command("wait --for healthy --keyspace jobs --timeout 25s").await.unwrap();
+    for (role, identities) in ROLES.into_iter().chain([("rooms", &["sidecar/0/rooms"][..])]) {
+        issue(&secured, role, identities);
+        let tls = ClientTls::with_protocol(secured.files(role), b"http/1.1").unwrap();
+        let client =
+            Client::new(&sidecar.addr).with_tls(tls.expecting(&metasrv_tls::Identity::sidecar_host("jobs")));
+        let is_allowed = "viewer+frontend sidecar frontend node ada root".split(' ').any(|it| it == role);
+        for path in ["/keys/a", "/metrics"] {
+            let reply = client.request("GET", path, "").await.unwrap();
+            assert_eq!(reply.status != 403, is_allowed, "{role} {path}: {reply}");
+        }
+    }
 }

@@ -69,15 +69,22 @@ impl Identity {
         self.has("viewer")
     }
 
-    /// Returns whether `viewer` is the only identity. A datanode must not let such a client read or change data.
-    pub fn is_only_viewer(&self) -> bool {
-        self.is_viewer() && self.names.iter().all(|own| own == "viewer")
+    /// Returns whether the holder may read and change the data of every keyspace. That takes the identity of a
+    /// frontend, an operator, a datanode or a flownode.
+    pub(crate) fn has_data_access(&self) -> bool {
+        self.is_frontend() || self.is_admin() || self.is_datanode() || self.is_any_node("flownode")
     }
 
     /// Returns whether the holder is a datanode, with any id.
     #[doc(hidden)]
     pub fn is_datanode(&self) -> bool {
-        self.names.iter().any(|own| own.starts_with("datanode/"))
+        self.is_any_node("datanode")
+    }
+
+    fn is_any_node(&self, role: &str) -> bool {
+        let is_id = |text: &str| text.bytes().all(|it| it.is_ascii_digit()) && text.parse::<u64>().is_ok();
+        let ids = self.names.iter().filter_map(|own| own.strip_prefix(role)?.strip_prefix('/'));
+        ids.filter_map(|ids| ids.split_once('/')).any(|(cluster, id)| is_id(cluster) && is_id(id))
     }
 
     /// Returns the keyspaces whose sidecars the holder may run in this cluster.

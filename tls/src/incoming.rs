@@ -22,7 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 
 use crate::identity::Identity;
-use crate::server::{ServerTls, Stream, reason};
+use crate::server::{Clients, ServerTls, Stream, reason};
 
 /// Maximum number of concurrent TLS handshakes; further ones wait. A handshake takes at most a millisecond of
 /// CPU time.
@@ -41,25 +41,52 @@ const PREFACE_BYTES: usize = 24;
 /// Pause before the next accept after file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The identity in the client certificate of a connection, if there is one. Available in the extensions of
-/// each request.
+/// The identity of a connection's client. Available in the extensions of each request.
+///
+/// `None` means that the port asks for no certificate, so that every client has all rights. On any other port, a client
+/// that proves no identity has an empty one.
 #[derive(Clone, Default, Debug)]
 pub struct Peer(pub Option<Arc<Identity>>);
 
 impl Peer {
-    /// Checks that the client may read and change a datanode's data.
+    fn after_handshake(clients: Clients, identity: Option<Identity>) -> Peer {
+        Peer((clients != Clients::None).then(|| Arc::new(identity.unwrap_or_default())))
+    }
+
+    /// Checks that the client may read and change the data of every keyspace.
     ///
     /// # Errors
-    /// `PERMISSION_DENIED` if the client's only identity is `viewer`.
+    /// `PERMISSION_DENIED` unless the client is a frontend, an operator, a datanode or a flownode.
     pub fn require_data_access(&self) -> Result<(), tonic::Status> {
-        if self.0.as_deref().is_some_and(Identity::is_only_viewer) {
-            return Err(tonic::Status::permission_denied(
-                "a viewer's certificate may not read or change data. For a certificate that may, run: \
-                 metactl cert issue NAME --role client",
-            ));
+        match self.0.as_deref() {
+            Some(identity) if !identity.has_data_access() => Err(data_refusal(identity, "data")),
+            _ => Ok(()),
         }
-        Ok(())
     }
+
+    /// Like [`Peer::require_data_access`], but for the data of one keyspace, which its sidecars may use too.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED` for any other client.
+    pub fn require_keyspace_access(&self, cluster: u64, keyspace: &str) -> Result<(), tonic::Status> {
+        let Some(identity) = self.0.as_deref() else { return Ok(()) };
+        if identity.has_data_access() || identity.sidecar_keyspaces(cluster).any(|own| own == keyspace) {
+            return Ok(());
+        }
+        Err(data_refusal(identity, &format!("data of keyspace {keyspace}")))
+    }
+}
+
+fn data_refusal(identity: &Identity, data: &str) -> tonic::Status {
+    let holder = match identity.to_string().as_str() {
+        _ if *identity == Identity::default() => "a client without an identity".to_owned(),
+        "viewer" => "a viewer's certificate".to_owned(),
+        names => format!("the certificate of {names}"),
+    };
+    tonic::Status::permission_denied(format!(
+        "{holder} may not read or change {data}. Use a certificate with the URI name \
+         spiffe://DOMAIN/metasrv/frontend, as from: metactl cert issue NAME --role client"
+    ))
 }
 
 /// The reason for which an incoming connection was dropped.
@@ -155,7 +182,7 @@ async fn accept(listener: TcpListener, door: ListenerOptions, sender: mpsc::Send
         handshakes.spawn(async move {
             match handshake(&tls, &places, stream).await {
                 Ok((stream, identity)) => {
-                    let peer = Peer(identity.map(Arc::new));
+                    let peer = Peer::after_handshake(tls.clients, identity);
                     let line = AcceptedStream::Secured(Box::new(stream));
                     // The send fails only if the server has stopped.
                     let _ = sender.send(Ok(Incoming::new(line, peer, from, &told))).await;
@@ -316,6 +343,35 @@ mod tests {
         let (incoming, accepting) = incoming(listener, ListenerOptions { tls: None, highest, told });
         tokio::spawn(accepting);
         (addr, incoming, heard)
+    }
+
+    /// Gives a certificate every pair of URIs. It must have the union of their rights, and no others.
+    #[test]
+    fn data_access_needs_an_identity_that_grants_it() {
+        let everything = "frontend admin operator/ada datanode/0/7 datanode/3/1 flownode/0/7";
+        let nothing = "viewer replica prometheus Frontend frontend/ frontends admin/x operator operator/ datanode \
+            datanode/ datanode/0 datanode/0/ datanode/x/7 datanode/0/+7 datanode/0/7/8 datanodes/0/7 flownode/7 sidecar \
+            sidecar/0 sidecar/0/ sidecar/jobs sidecar/1/jobs sidecar/0/job sidecar/0/jobs2 sidecar/0/jobs/x sidecar/0/*";
+        let foreign =
+            "spiffe://x/other/frontend spiffe://x/frontend spiffe:///metasrv/admin https://x/metasrv/admin";
+        let ours = |names: &'static str| names.split_whitespace().map(|name| Identity::uri("x", name));
+        let uris: Vec<(String, bool, bool)> = (ours(everything).map(|uri| (uri, true, true)))
+            .chain(ours("sidecar/0/jobs").map(|uri| (uri, false, true)))
+            .chain(ours(nothing).chain(foreign.split(' ').map(str::to_owned)).map(|uri| (uri, false, false)))
+            .collect();
+        for (first, second) in uris.iter().flat_map(|first| uris.iter().map(move |second| (first, second))) {
+            let identity = Identity::named([first.0.as_str(), second.0.as_str()].into_iter());
+            let peer = Peer::after_handshake(Clients::Required, Some(identity));
+            let found = (peer.require_data_access().is_ok(), peer.require_keyspace_access(0, "jobs").is_ok());
+            assert_eq!(found, (first.1 || second.1, first.2 || second.2), "{} {}", first.0, second.0);
+        }
+    }
+
+    #[test]
+    fn omitting_an_optional_certificate_gains_no_rights() {
+        let refusal = Peer::after_handshake(Clients::Optional, None).require_data_access().unwrap_err();
+        assert_eq!(refusal.code(), tonic::Code::PermissionDenied);
+        Peer::after_handshake(Clients::None, None).require_data_access().unwrap();
     }
 
     /// Checks that a connection without a complete HTTP/2 preface is closed after the timeout, while one that

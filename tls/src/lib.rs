@@ -25,7 +25,7 @@ pub use deferred_close::DeferredClose;
 pub use dial::Dialer;
 pub use files::{OwnCertificate, TlsError, TlsFiles};
 pub use identity::Identity;
-pub use listen::listen;
+pub use listen::{is_exposed, listen};
 pub use server::{Clients, ServerTls};
 
 use std::sync::Arc;

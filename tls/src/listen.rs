@@ -33,6 +33,11 @@ pub async fn listen(addr: SocketAddr) -> Result<TcpListener> {
     }
 }
 
+/// Returns whether other machines can reach a listener that is bound to `addr`.
+pub fn is_exposed(addr: SocketAddr) -> bool {
+    !addr.ip().to_canonical().is_loopback()
+}
+
 fn bind(addr: SocketAddr) -> Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(addr), Type::STREAM, None)?;
     if addr.is_ipv6() {

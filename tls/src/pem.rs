@@ -53,9 +53,9 @@ pub fn key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let is_encrypted = labels.contains(&"ENCRYPTED PRIVATE KEY") || text.contains("\nProc-Type: 4,ENCRYPTED");
     PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| match error {
         _ if is_encrypted => {
-            let file = path.display();
-            let why = format!("the private key is encrypted, and passphrases are not supported. Decrypt it with `openssl pkey -in {file} -out {file}.plain`");
-            file_error(path, why)
+            let why = "the private key is encrypted, and passphrases are not supported. Decrypt it with \
+                       `openssl pkey -in FILE -out FILE.plain`";
+            file_error(path, why.to_owned())
         }
         Error::NoItemsFound if labels.contains(&"CERTIFICATE") => {
             file_error(path, "the file contains a certificate instead of a private key. Check whether the certificate and key files are swapped")
@@ -74,11 +74,9 @@ fn read(path: &Path, tool: &str) -> Result<String, TlsError> {
         bytes.iter().filter(|byte| byte.is_ascii() && **byte != 0).map(|byte| char::from(*byte)).collect();
     let text = text.replace("\\n", "\n").replace('\r', "\n");
     if !text.contains("-----BEGIN ") {
-        let file = path.display();
         if bytes.starts_with(&GZIP_MAGIC) {
-            let why =
-                format!("the file is compressed with gzip. Unpack it with `gzip -dc < {file} > {file}.pem`");
-            return Err(file_error(path, why));
+            let why = "the file is compressed with gzip. Unpack it with `gzip -dc < FILE > FILE.pem`";
+            return Err(file_error(path, why.to_owned()));
         }
         if text.trim().is_empty() {
             let why = "the file is empty. If it is a mounted secret, check that the secret has this key";
@@ -86,14 +84,14 @@ fn read(path: &Path, tool: &str) -> Result<String, TlsError> {
         }
         if bytes.first() == Some(&SEQUENCE) {
             let why = format!(
-                "the file is DER or PKCS #12, but must be PEM. Convert DER with `openssl {tool} -inform der -in {file} -out {file}.pem`"
+                "the file is DER or PKCS #12, but must be PEM. Convert DER with `openssl {tool} -inform der -in FILE -out FILE.pem`"
             );
             return Err(file_error(path, why));
         }
         if text.trim_start().starts_with(BASE64_PEM_PREFIX) {
             return Err(file_error(
                 path,
-                format!("the file is Base64-encoded PEM. Decode it with `base64 -d {file} > {file}.pem`"),
+                "the file is Base64-encoded PEM. Decode it with `base64 -d FILE > FILE.pem`".to_owned(),
             ));
         }
     }

@@ -21,6 +21,7 @@ pub enum Clients {
     /// Every client must present a certificate from a trusted authority.
     Required,
     /// A client may omit its certificate. A certificate that is presented must come from a trusted authority.
+    /// A client without one has no identity, and so no access to data.
     Optional,
     /// The server does not request client certificates.
     None,
@@ -31,6 +32,7 @@ pub enum Clients {
 #[derive(Clone)]
 pub struct ServerTls {
     reloading: Arc<Reloading<ServerConfig>>,
+    pub(crate) clients: Clients,
 }
 
 impl ServerTls {
@@ -51,7 +53,7 @@ impl ServerTls {
     ) -> Result<ServerTls, TlsError> {
         let reloading =
             Reloading::new(files, move |material| build_server_config(material, clients, &protocols))?;
-        Ok(ServerTls { reloading: Arc::new(reloading) })
+        Ok(ServerTls { reloading: Arc::new(reloading), clients })
     }
 
     /// Keeps the present certificate if a reload finds one that is not valid for `host`.

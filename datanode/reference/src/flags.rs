@@ -28,7 +28,12 @@ const SETTINGS: &[Setting] = &[
         "Addresses of one or more metasrv replicas. Required by `datanode run`. For other commands, the \
          default is METACTL_METASRV, the bundle's addresses, or 127.0.0.1:3002",
     ),
-    setting("grpc-addr", "IP:PORT", Some("127.0.0.1:4001"), "Address to listen on for gRPC"),
+    setting(
+        "grpc-addr",
+        "IP:PORT",
+        Some("127.0.0.1:4001"),
+        "Address to listen on for gRPC. Any address but loopback needs TLS or --allow-plaintext",
+    ),
     setting(
         "http-addr",
         "IP:PORT",
@@ -160,6 +165,12 @@ const SETTINGS: &[Setting] = &[
         None,
         "Run under a supervisor process, which reports a crash to metasrv and restarts the datanode",
     ),
+    setting(
+        "allow-plaintext",
+        "",
+        None,
+        "Listen beyond loopback without TLS. Anyone who reaches the port can then read and change all data",
+    ),
     setting("tls-ca", "FILE", None, "CA certificates for verifying metasrv (PEM). Enables TLS"),
     setting(
         "tls-certificate",
@@ -174,7 +185,7 @@ const SETTINGS: &[Setting] = &[
         "MODE",
         Some("required"),
         "TLS mode of the datanode's port. Applies only if the datanode has a certificate. `required` demands \
-         a client certificate, `none` accepts any TLS client, and `off` disables TLS [possible values: \
+         a client certificate, `none` gives all data to any TLS client, and `off` disables TLS [possible values: \
          required, none, off]",
     ),
     setting(
@@ -236,7 +247,7 @@ const SIDECAR_ONLY: &[Setting] = &[
         "public-addr",
         "IP:PORT",
         None,
-        "Address to listen on for clients only, without TLS. Appends the client to X-Forwarded-For [default: none]",
+        "Address to listen on for clients only, without TLS [default: none]",
     ),
     setting(
         "advertise-addr",

@@ -5,6 +5,7 @@
 //!
 //! This file parses the command line, and starts, runs and drains the datanode.
 
+mod access;
 mod backend;
 #[cfg_attr(not(feature = "object"), path = "bucket/absent.rs")]
 mod bucket;
@@ -60,6 +61,7 @@ use tokio::sync::watch;
 use tonic::transport::server::Router;
 use tonic_health::ServingStatus;
 
+use access::DataAccess;
 use backend::Backend;
 use descriptors::Descriptors;
 use exit::{CommandFailure, EXIT_FAILURE, EXIT_SUPERSEDED, EXIT_USAGE};
@@ -243,7 +245,7 @@ fn runtime_failure(error: std::io::Error) -> CommandFailure {
 }
 
 fn report_failure(code: u8, why: &str) -> ExitCode {
-    eprintln!("error: {why}");
+    eprintln!("error: {}", metasrv_settings::escape::escape_except(why, &['\n']));
     ExitCode::from(code)
 }
 
@@ -385,6 +387,7 @@ async fn run(
     health.set_service_status("", ServingStatus::Serving).await;
     let metrics = http.map(|http| metrics::start(http, Arc::clone(task.keeper()), settings.port_tls.clone()));
     let key_value = KeyValueService::new(node, Arc::clone(&regions), Arc::clone(task.keeper()))
+        .with_access(DataAccess::new(client.clone()))
         .with_warm_up_limit(WarmUpLimit::start(Arc::clone(&task), settings.warm_up_limit))
         .with_metrics(metrics.transpose()?);
     let key_value = Arc::new(key_value);

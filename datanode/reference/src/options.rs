@@ -199,7 +199,12 @@ impl Options {
         let log_level = reader.get("log-level", log_filter);
         let log_format = reader.get("log-format", LogFormat::parse).unwrap_or(LogFormat::Text);
         let holder = CertificateSubject { cluster_id, node_id, host: advertise_addr.as_deref() };
+        let problems = reader.problems.len();
         let secure = DatanodeTls::read(&mut reader, Some(&holder));
+        // After an error in the TLS settings, it is unknown whether the ports would use TLS.
+        if reader.problems.len() == problems {
+            secure.check_exposure(&mut reader, [grpc_addr, http_addr]);
+        }
         let (bucket, otlp_endpoint) = (BucketSettings::read(&mut reader), reader.text("otlp-endpoint"));
         if otlp_endpoint.is_some() && !metasrv_trace::export::IS_BUILT_IN {
             reader.report_problem(
@@ -432,6 +437,39 @@ mod tests {
         let many: Vec<String> = (0..65).map(|number| format!("k{number}")).collect();
         for wrong in ["Orders", ",", &many.join(",")] {
             assert!(read(wrong).unwrap_err()[0].starts_with("--keyspaces"), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_plaintext_port_beyond_loopback_needs_the_setting() {
+        let near = ["127.0.0.1", "127.9.0.1", "[::1]", "[::ffff:127.0.0.1]"].map(|ip| (ip, false));
+        let far = ["0.0.0.0", "[::]", "[::ffff:0.0.0.0]", "10.0.0.1", "[::ffff:10.0.0.1]", "[fd00::1]"];
+        for (ip, is_far) in near.into_iter().chain(far.map(|ip| (ip, true))) {
+            for flag in ["--grpc-addr", "--http-addr"] {
+                let line =
+                    format!("--data d --node-id 1 --metasrv a:1 --advertise-addr b:1 {flag} {ip}:4005");
+                let problems = |more: &str, variable| {
+                    let arguments: Vec<_> = line.split(' ').chain(more.split_whitespace()).collect();
+                    check_with(&arguments, &[("DATANODE_ALLOW_PLAINTEXT", variable)])
+                        .err()
+                        .unwrap_or_default()
+                };
+                for refusals in
+                    [problems("", ""), problems("", "false"), problems("--tls-clients required", "")]
+                {
+                    assert_eq!(refusals.len(), usize::from(is_far), "{line}: {refusals:?}");
+                    let names_cures =
+                        |why: &String| why.contains("--allow-plaintext") && why.contains("--tls-ca");
+                    assert!(
+                        refusals.iter().all(|why| why.starts_with(flag) && names_cures(why)),
+                        "{refusals:?}"
+                    );
+                }
+                assert!(
+                    problems("--allow-plaintext", "").is_empty() && problems("", "true").is_empty(),
+                    "{line}"
+                );
+            }
         }
     }
 

@@ -8,12 +8,13 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use metasrv_proto::admin::key_value_stream_server::KeyValueStream;
 use metasrv_proto::admin::{PutOutcome, StreamedPut};
+use metasrv_tls::incoming::Peer;
 use tokio::sync::{mpsc, watch};
 use tonic::{Request, Response, Status, Streaming};
 
+use super::access::peer;
 use super::port::wait_for_shutdown;
 use super::service::KeyValueService;
-use super::tls::require_data_access;
 
 /// Maximum number of concurrent puts per stream, and of outcomes buffered for the client. At this limit, the
 /// stream stops reading.
@@ -41,15 +42,15 @@ impl KeyValueStream for PutStreams {
         &self,
         request: Request<Streaming<StreamedPut>>,
     ) -> Result<Response<Self::PutStream>, Status> {
-        require_data_access(&request)?;
-        let service = Arc::clone(&self.service);
+        let (service, peer) = (Arc::clone(&self.service), peer(&request));
+        service.access().require_any(&peer)?;
         let puts = request.into_inner().take_until(wait_for_shutdown(self.closed.clone()));
         let (sender, mut outcomes) = mpsc::channel(MAX_IN_FLIGHT_PUTS);
         // Run the puts in a separate task. The response stream is polled only while the client reads, and a
         // put stalled there would keep its region's write lock.
         tokio::spawn(async move {
             let answer = async |put| {
-                let sent = sender.send(Ok(outcome(&service, put).await)).await;
+                let sent = sender.send(Ok(outcome(&service, &peer, put).await)).await;
                 sent.map_err(|_| Status::cancelled("the client closed the stream"))
             };
             if let Err(status) = puts.try_for_each_concurrent(MAX_IN_FLIGHT_PUTS, answer).await {
@@ -61,8 +62,8 @@ impl KeyValueStream for PutStreams {
     }
 }
 
-async fn outcome(service: &KeyValueService, StreamedPut { id, put }: StreamedPut) -> PutOutcome {
-    match service.write(put.unwrap_or_default()).await {
+async fn outcome(service: &KeyValueService, peer: &Peer, StreamedPut { id, put }: StreamedPut) -> PutOutcome {
+    match service.write(peer, put.unwrap_or_default()).await {
         Ok(Epoch(epoch)) => PutOutcome { id, epoch, ..PutOutcome::default() },
         Err(status) => {
             PutOutcome { id, code: status.code().into(), message: status.message().to_owned(), epoch: 0 }

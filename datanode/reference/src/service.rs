@@ -12,13 +12,14 @@ use metasrv_proto::admin::{
     DatanodeStatusRequest, DatanodeStatusResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse,
     KeyValuePair, PutRequest, PutResponse, ScanRequest, ScanResponse,
 };
+use metasrv_tls::incoming::Peer;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use super::access::{DataAccess, peer};
 use super::backend::Backend;
 use super::content::ScannedPage;
 use super::metrics::{Metrics, Operation};
-use super::tls::require_data_access;
 use super::warm_up::WarmUpLimit;
 
 /// Maximum size of a gRPC request: the largest pair, plus headroom.
@@ -44,6 +45,7 @@ pub struct KeyValueService {
     node: u64,
     regions: Arc<dyn Backend>,
     keeper: Arc<RegionAliveKeeper>,
+    access: DataAccess,
     warm_up_limit: Arc<WarmUpLimit>,
     metrics: Option<Arc<Metrics>>,
 }
@@ -52,7 +54,22 @@ impl KeyValueService {
     /// Creates the service of node `node`. `keeper` decides which of the regions are writable.
     pub fn new(node: u64, regions: Arc<dyn Backend>, keeper: Arc<RegionAliveKeeper>) -> KeyValueService {
         regions.attach(&keeper);
-        KeyValueService { node, regions, keeper, warm_up_limit: Arc::default(), metrics: None }
+        let access = DataAccess::default();
+        KeyValueService { node, regions, keeper, access, warm_up_limit: Arc::default(), metrics: None }
+    }
+
+    /// Sets the check of clients. The default one refuses all sidecars.
+    pub fn with_access(self, access: DataAccess) -> KeyValueService {
+        KeyValueService { access, ..self }
+    }
+
+    /// Returns the check of clients.
+    pub fn access(&self) -> &DataAccess {
+        &self.access
+    }
+
+    async fn authorize(&self, peer: &Peer, region_id: u64) -> Result<(), Status> {
+        self.access.require(peer, &self.keeper, RegionId(region_id)).await
     }
 
     /// Limits the time for which the status reports that followers are warming up.
@@ -78,11 +95,12 @@ impl KeyValueService {
         result
     }
 
-    /// Writes one pair, and returns the epoch of the write.
+    /// Writes one pair for the client `peer`, and returns the epoch of the write.
     ///
     /// # Errors
     /// The gRPC status for the client, as listed in docs/deploy/key-value-store.md.
-    pub async fn write(&self, put: PutRequest) -> Result<Epoch, Status> {
+    pub async fn write(&self, peer: &Peer, put: PutRequest) -> Result<Epoch, Status> {
+        self.authorize(peer, put.region_id).await?;
         self.measure(Operation::Put, self.change(put.region_id, put.key, Some(put.value))).await
     }
 
@@ -241,25 +259,24 @@ fn check_size(field: &str, bytes: &[u8], limit: usize) -> Result<(), Status> {
 #[tonic::async_trait]
 impl KeyValue for KeyValueService {
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        require_data_access(&request)?;
-        let Epoch(epoch) = self.write(request.into_inner()).await?;
+        let Epoch(epoch) = self.write(&peer(&request), request.into_inner()).await?;
         Ok(Response::new(PutResponse { epoch }))
     }
 
     async fn delete(&self, request: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
-        require_data_access(&request)?;
+        self.authorize(&peer(&request), request.get_ref().region_id).await?;
         let DeleteRequest { region_id, key } = request.into_inner();
         let Epoch(epoch) = self.measure(Operation::Delete, self.change(region_id, key, None)).await?;
         Ok(Response::new(DeleteResponse { epoch }))
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        require_data_access(&request)?;
+        self.authorize(&peer(&request), request.get_ref().region_id).await?;
         self.measure(Operation::Get, self.read_value(request)).await
     }
 
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
-        require_data_access(&request)?;
+        self.authorize(&peer(&request), request.get_ref().region_id).await?;
         self.measure(Operation::Scan, self.read_page(request)).await
     }
 

@@ -1,28 +1,19 @@
 //! TLS settings of the reference datanode, for its connections to metasrv and for its own port.
 //!
 //! If the node has a certificate, its port also uses TLS, and by default requires a client certificate from a
-//! trusted CA. Every such client may read and change data, except a viewer.
+//! trusted CA.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
 use metasrv_settings::{address, value};
-use metasrv_tls::incoming::Peer;
 use metasrv_tls::{CertificateUsage, ClientTls, Clients, ServerTls, TlsFiles};
-use tonic::{Request, Status};
 
 use super::flags::{Reader, TLS_FILE_SETTINGS};
 
 /// Values of `--tls-clients`: TLS with a client certificate, TLS without one, or plaintext.
 const TLS_CLIENT_MODES: [&str; 3] = ["required", "none", "off"];
-
-/// Checks that the caller may read and change data.
-///
-/// # Errors
-/// `PERMISSION_DENIED` for a viewer.
-pub fn require_data_access<T>(request: &Request<T>) -> Result<(), Status> {
-    request.extensions().get::<Peer>().map_or(Ok(()), Peer::require_data_access)
-}
 
 /// The node identity that the certificate is expected to name.
 pub struct CertificateSubject<'a> {
@@ -93,5 +84,29 @@ impl DatanodeTls {
             }
         }
         secure
+    }
+
+    /// Refuses a plaintext port that other machines can reach. `addrs` are those of the gRPC port and the HTTP port.
+    pub fn check_exposure(&self, reader: &mut Reader, addrs: [Option<SocketAddr>; 2]) {
+        let allows_plaintext = reader.get("allow-plaintext", value::boolean).unwrap_or(false);
+        let (name, risk) = match addrs.map(|addr| addr.is_some_and(metasrv_tls::is_exposed)) {
+            [true, _] => ("grpc-addr", "read and change all data"),
+            [false, true] => ("http-addr", "read the metrics"),
+            [false, false] => return,
+        };
+        match &self.port_settings {
+            Some((_, Clients::None)) => {
+                reader.report_warning("tls-clients", &format!("lets anyone who reaches --{name} {risk}"));
+            }
+            None if !allows_plaintext => {
+                let rule = format!(
+                    "is not a loopback address, and without TLS anyone who reaches it can {risk}. Set --tls-ca, \
+                     --tls-certificate and --tls-key, and leave --tls-clients at required (docs/deploy/security.md). \
+                     On a network that you trust, set --allow-plaintext or DATANODE_ALLOW_PLAINTEXT=true instead"
+                );
+                reader.report_problem(name, &rule);
+            }
+            _ => {}
+        }
     }
 }

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::lease::alive_keeper::RegionAliveKeeper;
+use crate::lease::key_samples::Sampling;
 use crate::lease::requests::RequestKind;
 use crate::lease::write_guard::{NotWritable, WriteGuard};
 
@@ -73,10 +74,10 @@ impl RegionAliveKeeper {
         self.admit_as(RequestKind::Write, region, key, wait).await
     }
 
-    /// Like [`admit`](Self::admit), and samples the key as a request of this kind.
+    /// Like [`admit`](Self::admit), and samples the key in the given way.
     pub(crate) async fn admit_as(
         &self,
-        kind: RequestKind,
+        sampling: impl Into<Sampling> + Copy,
         region: RegionId,
         key: &[u8],
         wait: Duration,
@@ -84,7 +85,7 @@ impl RegionAliveKeeper {
         let began = Instant::now();
         loop {
             let open = self.region(region).ok_or(NotWritable::NotOpen(region))?;
-            let error = match open.admit(kind, key) {
+            let error = match open.admit(sampling, key) {
                 Ok(Some(guard)) => return Ok(guard),
                 Ok(None) => return Err(self.other_region_error(region, key)),
                 Err(error) => error,
@@ -129,6 +130,12 @@ impl RegionAliveKeeper {
         let range = open.range()?;
         open.samples().record_read(&range, None);
         Some((*range).clone())
+    }
+
+    /// Returns the id of a region's keyspace, if the region has one and is open here, even as a follower.
+    pub fn keyspace_id(&self, region: RegionId) -> Option<u64> {
+        let range = self.region(region).and_then(|open| open.range());
+        Some(range.or_else(|| self.follower(region)?.range())?.keyspace_id)
     }
 
     /// Returns the time that a migration may leave a region without a writer before its source resumes.

@@ -52,7 +52,7 @@ pub enum IfMissing {
 pub async fn open(flags: &StoreFlags, missing: IfMissing) -> Result<OpenedStore, Failure> {
     let purpose = match missing {
         IfMissing::Fail => ConfigPurpose::Read,
-        IfMissing::Create => ConfigPurpose::Serve,
+        IfMissing::Create => ConfigPurpose::Write,
     };
     let config = load_config(flags, purpose)?;
     let (prefix, keys) = (config.prefix.clone(), Keys::new(&config.prefix));

@@ -15,7 +15,8 @@ fn the_settings_match_their_page() {
         // A default that is derived from other values is part of the help text.
         let flag = Flag::parse(setting.name, setting.help);
         let default = setting.default.map_or_else(|| flag.default_cell(), |value| format!("`{value}`"));
-        let value = setting.value.replace('|', "\\|");
+        // A flag without a value is a boolean in the file and in the environment.
+        let value = if setting.value.is_empty() { "true|false" } else { setting.value }.replace('|', "\\|");
         lines.push(format!("| `{}` | `{value}` | {default} | {} |", setting.name, flag.description()));
     }
     check_generated("docs/reference/configuration.md", "settings", &lines.join("\n"));

@@ -139,6 +139,10 @@ impl Follower {
         self.copy.borrow().age.epoch()
     }
 
+    pub(crate) fn range(&self) -> Option<Arc<KeyRange>> {
+        self.copy.borrow().range.clone()
+    }
+
     /// Returns the copy's phase, or `None` if the follower has ended.
     pub(crate) fn phase(&self) -> Option<CopyPhase> {
         self.copy.borrow().live_phase()

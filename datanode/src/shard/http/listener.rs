@@ -10,9 +10,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _, to_bytes};
-use axum::extract::{ConnectInfo, Request};
+use axum::extract::{ConnectInfo, FromRequestParts as _, RawPathParams, Request};
 use axum::http::header::{CONNECTION, EXPECT};
 use axum::http::{HeaderValue, Method, StatusCode, Version};
+use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::FutureExt as _;
 use hyper::body::Incoming;
@@ -55,6 +56,8 @@ const TIMEOUT: &[u8] = b"HTTP/1.1 408 Request Timeout\r\nconnection: close\r\nco
 pub struct Listener {
     tcp: TcpListener,
     tls: Option<ServerTls>,
+    /// The cluster and the keyspace whose sidecars may use the port.
+    keyspace: Option<(u64, String)>,
 }
 
 impl std::fmt::Debug for Listener {
@@ -66,7 +69,7 @@ impl std::fmt::Debug for Listener {
 impl Listener {
     /// Returns a port without TLS.
     pub fn plain(tcp: TcpListener) -> Listener {
-        Listener { tcp, tls: None }
+        Listener { tcp, tls: None, keyspace: None }
     }
 
     /// Returns a port with TLS 1.3, which reloads `files` when they change. Set `info.port_has_tls` in the node's
@@ -75,7 +78,8 @@ impl Listener {
     /// # Errors
     /// The files cannot be read, or include no certificate of this node.
     pub fn with_tls(tcp: TcpListener, files: TlsFiles, clients: Clients) -> Result<Listener> {
-        Ok(Listener { tcp, tls: Some(ServerTls::new(files, clients, PROTOCOL).map_err(Error::failed)?) })
+        let tls = ServerTls::new(files, clients, PROTOCOL).map_err(Error::failed)?;
+        Ok(Listener { tls: Some(tls), ..Listener::plain(tcp) })
     }
 
     /// Like [`Listener::with_tls`], but also offers HTTP/2.
@@ -83,7 +87,13 @@ impl Listener {
     #[doc(hidden)]
     pub fn with_tls_and_http2(tcp: TcpListener, files: TlsFiles, clients: Clients) -> Result<Listener> {
         let tls = ServerTls::with_protocols(files, clients, vec![connection::HTTP2_PROTOCOL, PROTOCOL]);
-        Ok(Listener { tcp, tls: Some(tls.map_err(Error::failed)?) })
+        Ok(Listener { tls: Some(tls.map_err(Error::failed)?), ..Listener::plain(tcp) })
+    }
+
+    /// Names the keyspace that the port serves, and so admits the certificate of that keyspace's sidecars.
+    #[must_use]
+    pub fn with_keyspace(self, cluster: u64, keyspace: &str) -> Listener {
+        Listener { keyspace: Some((cluster, keyspace.to_owned())), ..self }
     }
 
     /// Returns whether the port expects TLS.
@@ -94,23 +104,43 @@ impl Listener {
 
 /// Serves `app` until the future is dropped. Handlers can extract `ConnectInfo<SocketAddr>`.
 ///
-/// A client whose only identity is `viewer` gets status 403, except for `GET /metrics`.
+/// If the port asks for certificates, a client without [data access](Peer::require_keyspace_access) gets status 403,
+/// except for `GET /metrics`.
 ///
 /// # Errors
 /// None. After a failure to accept a connection, it pauses and goes on.
 pub async fn serve(listener: Listener, app: axum::Router) -> io::Result<()> {
-    // This prepares the routes once, instead of for each request.
-    let app: axum::Router = app.with_state(());
-    let respond =
-        move |request: Request| app.clone().call(request).map(|Ok::<_, Infallible>(response)| response);
-    serve_port(listener, Callers::Service, None, respond).await;
+    let routes = Routes::new(app);
+    serve_port(listener, Callers::Service, None, move |request| routes.respond(request)).await;
     Ok(())
+}
+
+/// A service's routes, and a copy for the scrapes of clients without data access.
+#[derive(Clone)]
+struct Routes {
+    app: axum::Router,
+    scrapes: axum::Router,
+}
+
+impl Routes {
+    fn new(app: axum::Router) -> Routes {
+        // `with_state` prepares the routes once, instead of for each request.
+        Routes {
+            scrapes: app.clone().layer(from_fn(refuse_parameters)).with_state(()),
+            app: app.with_state(()),
+        }
+    }
+
+    fn respond(&self, request: Request) -> impl Future<Output = Response> + Send + use<> {
+        let routes = if request.extensions().get::<Refusal>().is_some() { &self.scrapes } else { &self.app };
+        routes.clone().call(request).map(|Ok::<_, Infallible>(response)| response)
+    }
 }
 
 /// Serves a port until the future is dropped. Its connections then close once they are idle. With a `room`, each
 /// request has an `Arc<Exchange>` in its extensions.
 pub async fn serve_port<F: Future<Output = Response> + Send + 'static>(
-    Listener { tcp, tls }: Listener,
+    Listener { tcp, tls, keyspace }: Listener,
     callers: Callers,
     room: Option<Arc<Room>>,
     respond: impl Fn(Request) -> F + Clone + Send + 'static,
@@ -118,14 +148,20 @@ pub async fn serve_port<F: Future<Output = Response> + Send + 'static>(
     let (settings, told) = (Arc::new(connection::server(callers)), log_refusals());
     let highest = room.as_ref().map_or(RawFd::MAX, |room| room.highest);
     let (is_open, mut full_since) = (watch::Sender::new(()), None);
-    let mut spawn = async move |stream: Box<dyn Stream>, peer, addr| {
+    let mut spawn = async move |stream: Box<dyn Stream>, peer: Peer, addr| {
         let place = match &room {
             Some(room) => Some(
                 room.admit(stream.as_fd().as_raw_fd(), callers == Callers::Public, &mut full_since).await,
             ),
             None => None,
         };
-        let caller = Caller { addr, peer };
+        let access = match &keyspace {
+            Some((cluster, keyspace)) => peer.require_keyspace_access(*cluster, keyspace),
+            None => peer.require_data_access(),
+        };
+        let refusal = access.err().map(|status| Refusal(status.message().into()));
+        // A sidecar would pass /metrics on to its application, like any other path.
+        let caller = Caller { addr, peer, refusal, may_scrape: callers == Callers::Service };
         tokio::spawn(caller.serve(
             stream,
             place,
@@ -162,6 +198,19 @@ pub async fn serve_port<F: Future<Output = Response> + Send + 'static>(
 struct Caller {
     addr: SocketAddr,
     peer: Peer,
+    refusal: Option<Refusal>,
+    /// Whether `GET /metrics` is exempt from the refusal.
+    may_scrape: bool,
+}
+
+/// The reason why a client has no access to the port's data.
+#[derive(Clone)]
+struct Refusal(Arc<str>);
+
+impl Refusal {
+    fn response(&self) -> Response {
+        (StatusCode::FORBIDDEN, format!("{}\n", self.0)).into_response()
+    }
 }
 
 /// Resolves when a connection must give up its place.
@@ -174,6 +223,16 @@ async fn displaced(place: Option<&Place>) {
 }
 
 impl Caller {
+    /// Returns the response to a client without data access. A scrape passes, with the refusal as an extension.
+    fn refuse(&self, request: &mut Request) -> Option<Response> {
+        let refusal = self.refusal.as_ref()?;
+        if self.may_scrape && request.method() == Method::GET && request.uri().path() == "/metrics" {
+            request.extensions_mut().insert(refusal.clone());
+            return None;
+        }
+        Some(refusal.response())
+    }
+
     async fn serve<F: Future<Output = Response> + Send + 'static>(
         self,
         stream: Box<dyn Stream>,
@@ -189,7 +248,10 @@ impl Caller {
         let service = service_fn(move |request: Request<Incoming>| {
             let mut request = request.map(Body::new);
             request.extensions_mut().insert(ConnectInfo(self.addr));
-            let refusal = is_refused.then(refuse_connection).or_else(|| refuse_viewer(&self.peer, &request));
+            if self.peer.0.is_some() {
+                request.extensions_mut().insert(self.peer.clone());
+            }
+            let refusal = is_refused.then(refuse_connection).or_else(|| self.refuse(&mut request));
             let ends_response = (request.version() == Version::HTTP_10).then(|| Arc::clone(&ends_response));
             let (respond, account) = (respond.clone(), account.clone());
             // hyper reads on before it polls the future. In HTTP/2, only that future knows its stream.
@@ -302,9 +364,42 @@ fn refuse_connection() -> Response {
     ([(CONNECTION, "close")], response).into_response()
 }
 
-/// Returns the response to a viewer, who may only scrape the metrics.
-fn refuse_viewer(peer: &Peer, request: &Request) -> Option<Response> {
-    let is_scrape = request.method() == Method::GET && request.uri().path() == "/metrics";
-    let refusal = peer.require_data_access().err().filter(|_| !is_scrape)?;
-    Some((StatusCode::FORBIDDEN, format!("{}\n", refusal.message())).into_response())
+/// Refuses a scrape that has matched a route such as `/{key}`, for which `metrics` is a key.
+async fn refuse_parameters(request: Request, next: Next) -> Response {
+    let (mut parts, body) = request.into_parts();
+    let parameters = RawPathParams::from_request_parts(&mut parts, &()).await;
+    let has_key = parameters.is_ok_and(|parameters| parameters.iter().next().is_some());
+    match parts.extensions.get::<Refusal>().filter(|_| has_key) {
+        Some(refusal) => refusal.response(),
+        None => next.run(Request::from_parts(parts, body)).await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::routing::any;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_client_without_data_access_reaches_only_the_route_for_metrics() {
+        let refusal = Some(Refusal("no identity".into()));
+        let caller =
+            Caller { addr: ([127, 0, 0, 1], 1).into(), peer: Peer::default(), refusal, may_scrape: true };
+        for (route, method, path, status) in [
+            ("/metrics", "GET", "/metrics", 200),
+            ("/metrics", "PUT", "/metrics", 403),
+            ("/{key}", "GET", "/metrics", 403),
+            ("/{*rest}", "GET", "/metrics", 403),
+            ("/ready", "GET", "/ready", 403),
+        ] {
+            let routes = Routes::new(axum::Router::new().route(route, any(async || "data")));
+            let mut request = Request::builder().method(method).uri(path).body(Body::empty()).unwrap();
+            let response = match caller.refuse(&mut request) {
+                Some(response) => response,
+                None => routes.respond(request).await,
+            };
+            assert_eq!(response.status(), status, "{method} {path} on {route}");
+        }
+    }
 }

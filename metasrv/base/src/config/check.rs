@@ -53,6 +53,10 @@ pub fn check(settings: &mut Settings, problems: Vec<Problem>, purpose: ConfigPur
     let prefix = checker.prefix();
     let timing = checker.timing();
     let replicas_tls = tls::check_replica_tls(&mut checker, advertise_addr.as_deref(), store.as_ref());
+    let allows_plaintext = checker.switch("allow-plaintext");
+    if purpose == ConfigPurpose::Serve {
+        tls::check_exposure(&mut checker, [grpc_addr, http_addr], replicas_tls.as_ref(), allows_plaintext);
+    }
     let etcd_tls = tls::check_etcd_tls(&mut checker, store.as_ref());
     let etcd_login = login::check_etcd_login(&mut checker, store.as_ref());
     let log = checker.log();
@@ -284,7 +288,7 @@ impl ConfigChecker<'_> {
                  {whose}. Choose another prefix, such as /metasrv-2. `metactl snapshot save` can still read the existing data"
             );
             match self.purpose {
-                ConfigPurpose::Serve => {
+                ConfigPurpose::Serve | ConfigPurpose::Write => {
                     self.add_error("prefix", rule);
                     return None;
                 }

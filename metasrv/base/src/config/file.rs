@@ -46,7 +46,10 @@ pub(super) fn read(
                 values.insert(setting.name, text);
             }
             None => {
-                let rule = format!("must be {}, in quotes, not {}", setting.value, value.type_str());
+                let rule = match setting.value {
+                    "" => format!("must be true or false, not {}", value.type_str()),
+                    form => format!("must be {form}, in quotes, not {}", value.type_str()),
+                };
                 problems.push(Problem { subject, rule });
             }
         }

@@ -83,7 +83,7 @@ pub(super) fn check_etcd_login(
         Ok(_) => {
             let mode = std::fs::metadata(&login.password_file).map(|file| file.permissions().mode());
             if mode.is_ok_and(|mode| mode & READABLE_BY_ALL != 0) {
-                let file = login.password_file.display();
+                let file = metasrv_settings::shell::quote_path(&login.password_file);
                 checker.add_warning(
                     PASSWORD_FILE_SETTING,
                     format!("is readable by every user of this machine. Run `chmod o= {file}`"),

@@ -136,9 +136,11 @@ pub struct LoadedConfig {
 /// The use of a configuration, which decides how strictly it is validated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ConfigPurpose {
-    /// Running a replica, or writing to its store.
+    /// Running a replica.
     Serve,
-    /// Reading the store. This also accepts a prefix under which a replica may no longer run.
+    /// Writing to the store. This opens no port, so any listen address is accepted.
+    Write,
+    /// Reading the store. Unlike `Write`, this also accepts a prefix under which a replica may no longer run.
     Read,
 }
 

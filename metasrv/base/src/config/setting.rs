@@ -29,7 +29,8 @@ pub const SETTINGS: &[Setting] = &[
         "grpc-addr",
         "IP:PORT",
         Some("127.0.0.1:3002"),
-        "Listen address for gRPC. [::]:PORT listens on all IPv4 and IPv6 addresses",
+        "Listen address for gRPC. [::]:PORT listens on all IPv4 and IPv6 addresses. Any address but loopback needs \
+         TLS or allow-plaintext",
     ),
     setting(
         "http-addr",
@@ -139,6 +140,12 @@ pub const SETTINGS: &[Setting] = &[
         "Start a new installation with fencing mode on. Has no effect on an existing installation",
     ),
     setting(
+        "allow-plaintext",
+        "",
+        None,
+        "Listen beyond loopback without TLS. Anyone who reaches the ports then controls the cluster",
+    ),
+    setting(
         "tls-ca",
         "FILE",
         None,
@@ -158,7 +165,12 @@ pub const SETTINGS: &[Setting] = &[
         "Whether clients must present a certificate. With `none`, clients are not authenticated, and every \
          client may make every call",
     ),
-    setting("tls-http", "on|off", Some("on"), "Use TLS on the HTTP port too, if the gRPC port uses TLS"),
+    setting(
+        "tls-http",
+        "on|off",
+        Some("on"),
+        "Use TLS on the HTTP port too, if the gRPC port uses TLS. With `off`, anyone can read /metrics",
+    ),
     setting(
         "etcd-tls-ca",
         "FILE",

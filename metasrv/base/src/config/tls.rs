@@ -1,5 +1,6 @@
 //! Validates the TLS settings for the replica's own connections and for connections to etcd.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
@@ -50,6 +51,48 @@ pub(super) fn check_replica_tls(
     let is_alone = matches!(store, Some(StoreConfig::Embedded { .. }));
     check_certificate(checker, &files, advertised, clients, is_alone);
     Some(TlsConfig { files, clients, http })
+}
+
+/// Refuses a plaintext port that other machines can reach. The UDP port has the address of the gRPC port.
+pub(super) fn check_exposure(
+    checker: &mut ConfigChecker<'_>,
+    addrs: [Option<SocketAddr>; 2],
+    tls: Option<&TlsConfig>,
+    allows_plaintext: bool,
+) {
+    let [exposes_grpc, exposes_http] = addrs.map(|addr| addr.is_some_and(metasrv_tls::is_exposed));
+    let set_up_tls = "Set tls-ca, tls-certificate and tls-key (docs/deploy/security.md)";
+    let (name, risk, cure) = match tls {
+        // With client certificates, a plaintext HTTP port serves only the probes and the metrics.
+        Some(TlsConfig { clients: Clients::Required, .. }) => return,
+        Some(tls) => {
+            if exposes_grpc {
+                let rule = "lets anyone who reaches grpc-addr control the cluster. Set it to required";
+                checker.add_warning("tls-clients", rule);
+            }
+            if tls.http || !exposes_http {
+                return;
+            }
+            ("http-addr", "read the console", "Set tls-http to on")
+        }
+        // The error in the TLS settings has been reported.
+        None if REPLICA_TLS_SETTINGS
+            .iter()
+            .any(|name| checker.text(name).is_some_and(|it| !it.is_empty())) =>
+        {
+            return;
+        }
+        None if exposes_grpc => ("grpc-addr", "control the cluster", set_up_tls),
+        None if exposes_http => ("http-addr", "read the console", set_up_tls),
+        None => return,
+    };
+    if !allows_plaintext {
+        let rule = format!(
+            "is not a loopback address, and without TLS anyone who reaches it can {risk}. {cure}. On a network \
+             that you trust, set allow-plaintext instead: --allow-plaintext, or METASRV_ALLOW_PLAINTEXT=true"
+        );
+        checker.add_error(name, rule);
+    }
 }
 
 /// Checks the replica's certificate as another replica would, both as a server and as a client certificate.
@@ -146,7 +189,7 @@ mod tests {
     use std::time::Duration;
 
     use super::super::setting::Flags;
-    use super::super::{LoadedConfig, load};
+    use super::super::{ConfigPurpose, LoadedConfig, load, load_for};
     use crate::certificates::{Authority, CertificateSpec};
 
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -178,6 +221,51 @@ mod tests {
         ];
         values.extend(more.iter().map(|(name, value)| (*name, (*value).to_owned())));
         load(&Flags { config: None, values: values.into_iter().collect() }, [])
+    }
+
+    /// Tries each pair of listen addresses in each TLS mode, with and without `allow-plaintext`.
+    #[test]
+    fn a_plaintext_port_beyond_loopback_needs_the_setting() {
+        let directory = tempfile::tempdir().unwrap();
+        let near = ["127.0.0.1", "127.9.0.1", "[::1]", "[::ffff:127.0.0.1]"].map(|ip| (ip, false));
+        let far = ["0.0.0.0", "[::]", "[::ffff:0.0.0.0]", "10.0.0.1", "[::ffff:10.0.0.1]", "[fd00::1]"];
+        let ips = [&near[..], &far.map(|ip| (ip, true))].concat();
+        // The settings of each mode, and whether it protects the gRPC port and the HTTP port.
+        let modes: [(&[(&str, &str)], bool, bool); 5] = [
+            (&super::REPLICA_TLS_SETTINGS.map(|name| (name, "")), false, false),
+            (&[], true, true),
+            (&[("tls-http", "off")], true, true),
+            (&[("tls-clients", "none")], true, true),
+            (&[("tls-clients", "none"), ("tls-http", "off")], true, false),
+        ];
+        for ((grpc, is_grpc_far), (http, is_http_far)) in
+            ips.iter().flat_map(|grpc| ips.iter().map(move |http| (*grpc, *http)))
+        {
+            let (grpc, http) = (format!("{grpc}:3002"), format!("{http}:3003"));
+            for (mode, covers_grpc, covers_http) in modes {
+                let error = |allow| {
+                    let own = [("embedded", "/d"), ("grpc-addr", &grpc), ("http-addr", &http)];
+                    let more = [&own, mode, &[("allow-plaintext", allow)]].concat();
+                    loaded(directory.path(), "10.0.0.1", "replica", 20, &more).config.err()
+                };
+                let is_open = (is_grpc_far && !covers_grpc) || (is_http_far && !covers_http);
+                let refusal = error("false").map(|error| error.to_string());
+                assert_eq!(refusal.is_some(), is_open, "{grpc} {http} {mode:?}: {refusal:?}");
+                if let Some(why) = refusal {
+                    assert!(why.contains("--allow-plaintext") && why.contains("Set tls-"), "{why}");
+                    assert_eq!(error("true"), None);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_tool_that_opens_only_the_store_accepts_any_listen_address() {
+        let values = [("embedded", "/d".to_owned()), ("http-addr", "[::]:3003".to_owned())].into();
+        let flags = Flags { config: None, values };
+        let accepts = |purpose| load_for(purpose, &flags, []).config.is_ok();
+        assert!(accepts(ConfigPurpose::Read) && accepts(ConfigPurpose::Write));
+        assert!(!accepts(ConfigPurpose::Serve));
     }
 
     #[test]

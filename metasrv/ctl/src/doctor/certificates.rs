@@ -2,7 +2,6 @@
 //!
 //! The replicas watch the certificates of datanodes and etcd, and report them as `certificate_expires`.
 
-use std::net::SocketAddr;
 use std::time::{Duration, UNIX_EPOCH};
 
 use metasrv_base::conditions::Kind;
@@ -39,13 +38,15 @@ pub fn check_certificates(evidence: &Evidence, now_ms: u64) -> CheckOutcome {
     if !soon.is_empty() {
         return CheckOutcome::warning(CHECK, format!("expiring within a week on {soon}"), RENEW);
     }
-    let listening = evidence.setting("grpc-addr").and_then(|addr| addr.parse::<SocketAddr>().ok());
     let is_open = !has_tls || evidence.setting("tls-clients") == Some("none");
-    if is_open && listening.is_some_and(|addr| !addr.ip().is_loopback()) {
+    let is_exposed =
+        |name| evidence.setting(name).and_then(|addr| addr.parse().ok()).is_some_and(metasrv_tls::is_exposed);
+    let risks = [("grpc-addr", "controls the cluster"), ("http-addr", "can read the console")];
+    if let Some((_, risk)) = risks.into_iter().find(|(name, _)| is_open && is_exposed(name)) {
         return CheckOutcome::warning(
             CHECK,
-            "the replicas require no client certificate, so anyone who reaches their port controls the cluster",
-            "Turn on TLS with client certificates (docs/deploy/security.md), or restrict the ports with a firewall.",
+            format!("the replicas require no client certificate, so anyone who reaches their port {risk}"),
+            "Turn on TLS with client certificates (docs/deploy/security.md), and remove allow-plaintext.",
         );
     }
     let conditions = evidence.survey.conditions();

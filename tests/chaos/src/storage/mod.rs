@@ -164,6 +164,7 @@ impl Launch<'_> {
             format!("run --node-id={id} --metasrv={metasrv} --grpc-addr={addr} --data=datanode-{id}.data");
         let mut arguments: Vec<String> = line.split(' ').map(str::to_owned).chain(storage).collect();
         arguments.extend(self.namespace.map(|_| format!("--host=host-{id}")));
+        arguments.extend((!addr.starts_with("127.")).then(|| "--allow-plaintext".to_owned()));
         arguments.extend(self.setup.is_supervised.then(|| "--supervised".to_owned()));
         if let Some(Mistake::AdvertisedPort(port)) = self.mistake {
             arguments.push(format!("--advertise-addr=127.0.0.1:{port}"));

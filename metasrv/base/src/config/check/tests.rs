@@ -98,13 +98,13 @@ fn exactly_one_store() {
 fn addresses_are_usable_by_others() {
     assert!(problem("grpc-addr", "localhost").contains("must be IP:PORT"));
     assert!(problem("grpc-addr", "127.0.0.1:0").contains("other than 0"));
-    assert!(problem("grpc-addr", "0.0.0.0:3002").contains("advertise-addr: must be set"));
+    let wildcard = [("embedded", "/d"), ("grpc-addr", "0.0.0.0:3002"), ("allow-plaintext", "true")];
+    assert!(matches!(&problems(&wildcard)[..], [one] if one.contains("advertise-addr: must be set")));
     assert!(problem("http-addr", "127.0.0.1:3002").contains("must differ"));
     assert!(problem("advertise-addr", "[::]:3002").contains("not a wildcard address"));
     assert!(problem("advertise-addr", "0.0.0.0:3002").contains("not a wildcard address"));
     assert!(problem("advertise-addr", "host").contains("must be HOST:PORT"));
-    let config =
-        checked(&[("embedded", "/d"), ("grpc-addr", "0.0.0.0:3002"), ("advertise-addr", "meta-0.svc:3002")]);
+    let config = checked(&[&wildcard[..], &[("advertise-addr", "meta-0.svc:3002")]].concat());
     assert_eq!(config.unwrap().advertise_addr, "meta-0.svc:3002");
     assert!(problem("advertise-addr", "fd00::1:3002").ends_with("write [fd00::1]:3002"));
 }

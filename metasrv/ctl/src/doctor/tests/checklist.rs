@@ -66,6 +66,10 @@ fn each_gap_is_a_warning() {
         ("certificates", "within a week on the CA", |it| {
             it.own_certificates = vec![("the CA", UNIX_EPOCH + Duration::from_millis(NOW_MS + HOUR_MS))];
         }),
+        ("certificates", "can read the console", |it| {
+            let (name, value) = ("http-addr".to_owned(), "[::]:3003".to_owned());
+            first(it).settings.push(ReplicaSetting { name, value, ..Default::default() });
+        }),
         ("certificates", "require no client certificate", |it| {
             let (name, value) = ("grpc-addr".to_owned(), "0.0.0.0:3002".to_owned());
             first(it).settings.push(ReplicaSetting { name, value, ..Default::default() });
