@@ -54,7 +54,7 @@ async fn foreign_files_stay_and_new_files_are_closed() {
         let [data, created, shared] =
             ["datanode-1", "datanode-2", "regions"].map(|it| cluster.directory().join(it));
         fill(&data, 0o755, &[""]);
-        fill(&shared, given, &["", "1", "led", "catalog", "notes"]);
+        fill(&shared, given, &["", "1", "led", "ranges", "checks", "notes"]);
         let before = [&data, &shared].map(|directory| tree(directory));
         (1..=2).for_each(|id| cluster.start_datanode(id));
         cluster.connected(&[1, 2]).await;
