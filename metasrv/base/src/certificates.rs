@@ -1,4 +1,4 @@
-//! Generates certificate authorities and certificates, for `metactl init` and for `metactl cert dev`.
+//! Generates certificate authorities and certificates, for `metactl init` and `metactl cert`.
 //!
 //! The authority's name is derived from its key. So the key alone suffices to issue more certificates in a
 //! later run, and two authorities have different names.
@@ -14,25 +14,30 @@
 //! | `datanode-N.pem`, `.key` | `datanode run --node-id N` | `datanode/CLUSTER/N`, and the hosts |
 //! | `etcd.pem`, `.key` | etcd | the hosts |
 //!
-//! If `ca.key` already exists, the authority is reused and all other certificates are reissued. This allows
-//! testing certificate rotation.
+//! If the directory already has a development authority, that is reused and all other certificates are reissued.
+//! This allows testing certificate rotation. A file that the authority did not issue is never replaced.
 
-use std::io::Write as _;
+use std::io::{ErrorKind, Write as _};
 use std::net::IpAddr;
 use std::ops::Range;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use metasrv_tls::Identity;
+use metasrv_tls::{Identity, pem};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, SanType,
+    KeyUsagePurpose, PublicKeyData as _, SanType,
 };
+
+use crate::durable;
 
 /// Prefixes of an authority's common name, which is followed by a few bytes of its public key.
 const DEVELOPMENT_NAME: &str = "metasrv development authority";
 const CLUSTER_NAME: &str = "metasrv cluster authority";
+
+/// A thousand years. A certificate cannot name a date after the year 9999.
+const MAX_DEVELOPMENT_VALIDITY: Duration = Duration::from_secs(1_000 * 365 * 24 * 60 * 60);
 
 /// The error of issuing a certificate.
 #[derive(Debug, thiserror::Error)]
@@ -57,6 +62,8 @@ pub struct IssuedCertificate {
 /// A certificate authority.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
+    /// The common name, which every certificate from this authority contains.
+    name: String,
 }
 
 /// The contents of a certificate to issue.
@@ -80,10 +87,11 @@ impl Authority {
     /// Key generation fails because no randomness is available.
     pub fn new(valid: Range<SystemTime>) -> Result<(Authority, IssuedCertificate), CertificateError> {
         let key = KeyPair::generate()?;
-        let parameters = authority_params(DEVELOPMENT_NAME, &key, valid);
+        let name = authority_name(DEVELOPMENT_NAME, &key);
+        let parameters = authority_params(&name, valid);
         let made = parameters.self_signed(&key)?;
         let issued = IssuedCertificate { certificate: made.pem(), key: key.serialize_pem() };
-        Ok((Authority { issuer: Issuer::new(parameters, key) }, issued))
+        Ok((Authority { issuer: Issuer::new(parameters, key), name }, issued))
     }
 
     /// Restores a development authority from its private key in PEM format.
@@ -100,7 +108,7 @@ impl Authority {
     /// As for [`Authority::new`].
     pub fn create_for_cluster(valid: Range<SystemTime>) -> Result<IssuedCertificate, CertificateError> {
         let key = KeyPair::generate()?;
-        let made = authority_params(CLUSTER_NAME, &key, valid).self_signed(&key)?;
+        let made = authority_params(&authority_name(CLUSTER_NAME, &key), valid).self_signed(&key)?;
         Ok(IssuedCertificate { certificate: made.pem(), key: key.serialize_pem() })
     }
 
@@ -112,17 +120,17 @@ impl Authority {
         Authority::named(CLUSTER_NAME, key)
     }
 
-    fn named(name: &str, key: &str) -> Result<Authority, CertificateError> {
+    fn named(prefix: &str, key: &str) -> Result<Authority, CertificateError> {
         let now = SystemTime::now();
         let key = KeyPair::from_pem(key)?;
+        let name = authority_name(prefix, &key);
         // Signing uses only the authority's name and key, so the validity period is irrelevant.
-        Ok(Authority { issuer: Issuer::new(authority_params(name, &key, now..now), key) })
+        Ok(Authority { issuer: Issuer::new(authority_params(&name, now..now), key), name })
     }
 
     /// Returns whether a certificate in DER format contains this authority's name and public key.
     pub fn is_subject_of(&self, certificate: &[u8]) -> bool {
-        let parts = [CLUSTER_NAME.as_bytes(), rcgen::PublicKeyData::der_bytes(self.issuer.key())];
-        parts.iter().all(|part| certificate.windows(part.len()).any(|window| window == *part))
+        contains(certificate, self.name.as_bytes()) && contains(certificate, self.issuer.key().der_bytes())
     }
 
     /// Generates a key, and issues a certificate for it.
@@ -173,10 +181,17 @@ fn to_ia5_string(text: &str) -> Result<rcgen::string::Ia5String, CertificateErro
     text.try_into().map_err(|_| CertificateError::Name(text.to_owned()))
 }
 
-fn authority_params(name: &str, key: &KeyPair, valid: Range<SystemTime>) -> CertificateParams {
-    let part: String =
-        rcgen::PublicKeyData::der_bytes(key).iter().rev().take(4).map(|byte| format!("{byte:02x}")).collect();
-    let mut parameters = base_params(&format!("{name} {part}"), valid);
+fn contains(bytes: &[u8], part: &[u8]) -> bool {
+    bytes.windows(part.len()).any(|window| window == part)
+}
+
+fn authority_name(prefix: &str, key: &KeyPair) -> String {
+    let part: String = key.der_bytes().iter().rev().take(4).map(|byte| format!("{byte:02x}")).collect();
+    format!("{prefix} {part}")
+}
+
+fn authority_params(name: &str, valid: Range<SystemTime>) -> CertificateParams {
+    let mut parameters = base_params(name, valid);
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     parameters
@@ -221,7 +236,7 @@ pub struct WrittenCertificates {
 /// The error of writing a set of certificates.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateSetError {
-    /// The validity period overflows the system time.
+    /// The validity period exceeds a thousand years.
     #[error("the validity period is too long")]
     TooLong,
     /// A file cannot be written or read.
@@ -232,6 +247,12 @@ pub enum CertificateSetError {
         /// Description of the failure.
         why: String,
     },
+    /// A file would be replaced that is not known to come from the directory's development authority.
+    #[error(
+        "{} does not belong to a complete test CA, so nothing was changed. Move it away, or choose an empty directory",
+        .0.display()
+    )]
+    Foreign(PathBuf),
     /// A certificate could not be issued.
     #[error(transparent)]
     Certificate(#[from] CertificateError),
@@ -240,63 +261,146 @@ pub enum CertificateSetError {
 /// Writes a set of development certificates and their keys to `directory`.
 ///
 /// # Errors
-/// [`CertificateSetError`]. Some files may already have been written.
+/// As for [`write_apart`].
 pub fn write(directory: &Path, set: &CertificateSet<'_>) -> Result<WrittenCertificates, CertificateSetError> {
-    crate::durable::create_dir_all(directory).map_err(|error| file_error(directory, &error))?;
+    write_apart(directory, None, set)
+}
+
+/// Like [`write()`], but writes the datanodes' files and a copy of `ca.pem` to `for_datanodes`, if that is set.
+///
+/// # Errors
+/// [`CertificateSetError`]. Only after [`CertificateSetError::File`] may some files have been written.
+pub fn write_apart(
+    directory: &Path,
+    for_datanodes: Option<&Path>,
+    set: &CertificateSet<'_>,
+) -> Result<WrittenCertificates, CertificateSetError> {
     let now = SystemTime::now();
     let start = now.checked_sub(CLOCK_SKEW_MARGIN).unwrap_or(now);
-    let until = now.checked_add(set.valid_for).ok_or(CertificateSetError::TooLong)?;
-    let ca_key = directory.join("ca.key");
-    let authority = match std::fs::read_to_string(&ca_key) {
-        Ok(key) => Authority::from_key(&key).map_err(|error| file_error(&ca_key, &error))?,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            let (authority, issued) = Authority::new(start..until)?;
-            write_pem_files(directory, "ca", &issued)?;
-            authority
-        }
-        Err(error) => return Err(file_error(&ca_key, &error)),
+    let until = now.checked_add(set.valid_for).filter(|_| set.valid_for <= MAX_DEVELOPMENT_VALIDITY);
+    let until = until.ok_or(CertificateSetError::TooLong)?;
+    let ca = Pair::new(directory, "ca");
+    let (authority, new_ca) = match ca.read_authority()? {
+        Some(authority) => (authority, None),
+        None => Authority::new(start..until).map(|(authority, issued)| (authority, Some(issued)))?,
     };
     let domain = set.domain;
     let mut holders = vec![
-        ("replica".to_owned(), true, vec![Identity::uri(domain, "replica")]),
-        ("etcd".to_owned(), true, Vec::new()),
-        ("admin".to_owned(), false, vec![Identity::uri(domain, "admin")]),
-        ("frontend".to_owned(), false, vec![Identity::uri(domain, "frontend")]),
+        (directory, "replica".to_owned(), true, vec![Identity::uri(domain, "replica")]),
+        (directory, "etcd".to_owned(), true, Vec::new()),
+        (directory, "admin".to_owned(), false, vec![Identity::uri(domain, "admin")]),
+        (directory, "frontend".to_owned(), false, vec![Identity::uri(domain, "frontend")]),
     ];
     for id in set.nodes {
         let uri = Identity::uri_of_node(domain, "datanode", set.cluster, *id);
-        holders.push((format!("datanode-{id}"), true, vec![uri]));
+        holders.push((for_datanodes.unwrap_or(directory), format!("datanode-{id}"), true, vec![uri]));
     }
-    for (name, is_reached, uris) in &holders {
+    let mut pairs = Vec::from_iter(new_ca.map(|issued| (ca.clone(), issued)));
+    for (directory, name, is_reached, uris) in &holders {
+        let pair = Pair::new(directory, name);
+        pair.require_issued_by(&authority)?;
         let hosts = if *is_reached { set.hosts } else { &[] };
-        let wanted = CertificateSpec { name, hosts, uris, valid: start..until };
-        write_pem_files(directory, name, &authority.issue(&wanted)?)?;
+        pairs.push((pair, authority.issue(&CertificateSpec { name, hosts, uris, valid: start..until })?));
     }
+    let copy = for_datanodes.map(|directory| directory.join("ca.pem"));
+    if let Some(copy) = &copy {
+        read_own(copy, |path| has_certificate_of(path, &authority).then_some(()))?;
+    }
+
+    let directories = || for_datanodes.into_iter().chain([directory]);
+    directories().try_for_each(|it| durable::create_dir_all(it).map_err(|error| file_error(it, &error)))?;
+    pairs.iter().try_for_each(|(pair, issued)| pair.write(issued))?;
+    if let Some(copy) = &copy {
+        let trusted = std::fs::read(&ca.certificate).map_err(|error| file_error(&ca.certificate, &error))?;
+        replace_file(copy, &trusted)?;
+    }
+    directories().try_for_each(|it| durable::sync_dir(it).map_err(|error| file_error(it, &error)))?;
     Ok(WrittenCertificates { count: holders.len(), until })
 }
 
-fn write_pem_files(
-    directory: &Path,
-    name: &str,
-    issued: &IssuedCertificate,
-) -> Result<(), CertificateSetError> {
-    for (ending, text, mode) in [("key", &issued.key, 0o600), ("pem", &issued.certificate, 0o644)] {
-        let path = directory.join(format!("{name}.{ending}"));
-        // Write a temporary file and rename it, so that a concurrent reader never sees a partial file.
-        let beside = directory.join(format!(".{name}.{ending}.new"));
-        let written = std::fs::OpenOptions::new()
-            .create(true)
-            .truncate(true)
-            .write(true)
-            .mode(mode)
-            .open(&beside)
-            .and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()))
-            .and_then(|()| std::fs::rename(&beside, &path));
-        written.map_err(|error| file_error(&path, &error))?;
+/// The paths of a certificate and its key.
+#[derive(Clone)]
+struct Pair {
+    certificate: PathBuf,
+    key: PathBuf,
+}
+
+impl Pair {
+    fn new(directory: &Path, name: &str) -> Pair {
+        let [certificate, key] = ["pem", "key"].map(|ending| directory.join(format!("{name}.{ending}")));
+        Pair { certificate, key }
     }
-    crate::durable::sync_dir(directory).map_err(|error| file_error(directory, &error))
+
+    /// Returns the development authority in these files, or `None` if neither exists.
+    fn read_authority(&self) -> Result<Option<Authority>, CertificateSetError> {
+        let key = read_own(&self.key, |path| Authority::from_key(&std::fs::read_to_string(path).ok()?).ok())?;
+        let is_own = |path: &Path| key.as_ref().is_some_and(|it| has_certificate_of(path, it)).then_some(());
+        match (read_own(&self.certificate, is_own)?, key) {
+            (None, Some(_)) => Err(CertificateSetError::Foreign(self.key.clone())),
+            (_, authority) => Ok(authority),
+        }
+    }
+
+    /// Fails unless each file is missing, or is a certificate from `authority`, or the key of that certificate.
+    fn require_issued_by(&self, authority: &Authority) -> Result<(), CertificateSetError> {
+        let certificate = read_own(&self.certificate, |path| {
+            let [only] = <[_; 1]>::try_from(pem::certificates(path).ok()?).ok()?;
+            contains(&only, authority.name.as_bytes()).then_some(only)
+        })?;
+        let is_own = |path: &Path| {
+            let key = KeyPair::from_pem(&std::fs::read_to_string(path).ok()?).ok()?;
+            contains(certificate.as_ref()?, key.der_bytes()).then_some(())
+        };
+        read_own(&self.key, is_own).map(drop)
+    }
+
+    /// Replaces both files. A key never exists without its certificate, so a later run recognizes what a crash leaves.
+    fn write(&self, issued: &IssuedCertificate) -> Result<(), CertificateSetError> {
+        match std::fs::remove_file(&self.key) {
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(file_error(&self.key, &error)),
+            _ => {}
+        }
+        replace_file(&self.certificate, issued.certificate.as_bytes())?;
+        replace_file(&self.key, issued.key.as_bytes())
+    }
+}
+
+fn has_certificate_of(path: &Path, authority: &Authority) -> bool {
+    pem::certificates(path).is_ok_and(|all| all.iter().any(|it| authority.is_subject_of(it)))
+}
+
+/// Returns what `recognize` reads from a regular file, or `None` if nothing has that path. All else is foreign.
+fn read_own<T>(
+    path: &Path,
+    recognize: impl FnOnce(&Path) -> Option<T>,
+) -> Result<Option<T>, CertificateSetError> {
+    match path.symlink_metadata() {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(file_error(path, &error)),
+        Ok(metadata) => match metadata.is_file().then(|| recognize(path)).flatten() {
+            None => Err(CertificateSetError::Foreign(path.to_owned())),
+            own => Ok(own),
+        },
+    }
+}
+
+/// Writes a file for its owner only. A concurrent reader never sees a partial file.
+fn replace_file(path: &Path, content: &[u8]) -> Result<(), CertificateSetError> {
+    let nanos = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
+    let beside = path.with_file_name(format!(".{nanos}.new"));
+    let written = std::fs::OpenOptions::new()
+        .create_new(true)
+        .write(true)
+        .mode(0o600)
+        .open(&beside)
+        .and_then(|mut file| file.write_all(content).and_then(|()| file.sync_all()))
+        .and_then(|()| std::fs::rename(&beside, path));
+    written.map_err(|error| file_error(path, &error))
 }
 
 fn file_error(path: &Path, error: &dyn std::fmt::Display) -> CertificateSetError {
     CertificateSetError::File { path: path.to_owned(), why: error.to_string() }
 }
+
+#[cfg(test)]
+mod tests;

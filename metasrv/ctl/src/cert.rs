@@ -1,9 +1,12 @@
 //! `metactl cert`. The subcommand `dev` creates a private CA and a set of certificates for testing TLS, which
-//! `metasrv_base::certificates` writes. The others work on the bundles of [`crate::setup`].
+//! `metasrv_base::certificates` writes. [`kubernetes`] prints Secrets, and the others work on the bundles of
+//! [`crate::setup`].
+
+mod kubernetes;
 
 use std::time::UNIX_EPOCH;
 
-use metasrv_base::certificates::{CertificateSet, CertificateSetError, write};
+use metasrv_base::certificates::{CertificateSet, CertificateSetError, write_apart};
 use metasrv_report::text::Timestamp;
 
 use crate::cli::{CertCommand, DevCertArgs};
@@ -17,6 +20,7 @@ pub fn run(command: &CertCommand) -> Result<(), Failure> {
     match command {
         CertCommand::Issue(args) => setup::issue(args),
         CertCommand::Renew(cluster) => setup::renew(&cluster.directory),
+        CertCommand::Kubernetes { command } => kubernetes::run(command),
         CertCommand::Dev(dev) => create_dev_certificates(dev),
     }
 }
@@ -30,7 +34,9 @@ fn create_dev_certificates(dev: &DevCertArgs) -> Result<(), Failure> {
         domain: &dev.domain,
         valid_for: dev.valid_for,
     };
-    let written = write(&dev.directory, &set).map_err(|error| match error {
+    let written = write_apart(&dev.directory, dev.datanode_directory.as_deref(), &set);
+    let written = written.map_err(|error| match error {
+        CertificateSetError::Foreign(_) => Failure::new(Exit::Refused, error.to_string()),
         CertificateSetError::TooLong => Failure::new(Exit::Usage, format!("--valid-for: {error}")),
         other => Failure::new(Exit::Failed, other.to_string()),
     })?;

@@ -143,6 +143,9 @@ cert renew
 cert dev --directory tls
 cert issue prometheus --role viewer
 cert issue orders-1 --role datanode --hosts app1
+cert kubernetes init --namespace metasrv
+cert kubernetes issue feeds --role sidecar --keyspace feeds --namespace feeds
+cert kubernetes renew
 completions bash";
 
 /// Adds the help's layout and examples to the definition of `metactl`.

@@ -22,7 +22,7 @@ mod value;
 use clap::{Parser, Subcommand};
 use clap_complete::Shell;
 
-pub use cert::{CertCommand, DevCertArgs};
+pub use cert::{CertCommand, DevCertArgs, KubernetesCommand, SecretArgs};
 pub use commands::{
     AcceptLossArgs, BalanceCommand, CreateRegionsArgs, DecommissionArgs, DrainArgs, DropRegionArgs,
     FailoverCommand, FencingCommand, LeaderCommand, MemberCommand, MigrateArgs, NodeArg, NodeCommand,

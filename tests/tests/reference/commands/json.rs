@@ -83,7 +83,7 @@ const OUTPUTS: &[(&[&str], Shape, &str)] = &[
 ];
 
 /// Commands that print no struct. The introduction of the page describes their output.
-const WITHOUT_STRUCT: [&str; 12] = [
+const WITHOUT_STRUCT: [&str; 15] = [
     "console",
     "logs",
     "completions",
@@ -95,6 +95,9 @@ const WITHOUT_STRUCT: [&str; 12] = [
     "host update",
     "cert issue",
     "cert renew",
+    "cert kubernetes init",
+    "cert kubernetes issue",
+    "cert kubernetes renew",
     "cert dev",
 ];
 
