@@ -36,6 +36,8 @@ x-metasrv: &metasrv
 
 x-metasrv-environment: &metasrv-environment
   METASRV_CONFIG: /etc/metasrv/metasrv.toml
+  # Only this machine and the other containers reach the ports.
+  METASRV_ALLOW_PLAINTEXT: "true"
   # The reference datanodes' storage rejects stale writers, so fencing mode is safe. This applies only to a new installation.
   METASRV_INITIAL_FENCING: "on"
   METASRV_ETCD_ENDPOINTS: http://etcd-1:2379
@@ -60,6 +62,7 @@ x-datanode: &datanode
 x-datanode-environment: &datanode-environment
   DATANODE_METASRV: metasrv-1:3002,metasrv-2:3002,metasrv-3:3002
   DATANODE_GRPC_ADDR: "[::]:4001"
+  DATANODE_ALLOW_PLAINTEXT: "true"
   DATANODE_DATA: /var/lib/datanode
   DATANODE_STORAGE: s3://metasrv/regions
   DATANODE_STORAGE_ENDPOINT: http://s3:9000

@@ -8,6 +8,7 @@
 # same CA, and the processes load them without a restart.
 
 x-metasrv-tls: &metasrv-tls
+  METASRV_ALLOW_PLAINTEXT: "false"
   METASRV_TLS_CA: /etc/metasrv/tls/ca.pem
   METASRV_TLS_CERTIFICATE: /etc/metasrv/tls/replica.pem
   METASRV_TLS_KEY: /etc/metasrv/tls/replica.key
@@ -23,6 +24,15 @@ x-metasrv: &metasrv
   environment: *metasrv-tls
   volumes: ["certificates:/etc/metasrv/tls:ro"]
 
+# The datanodes' volume has neither the CA's key nor an operator's.
+x-datanode: &datanode
+  depends_on: *after-certificates
+  volumes: ["datanode-certificates:/etc/datanode/tls:ro"]
+
+x-datanode-tls: &datanode-tls
+  DATANODE_ALLOW_PLAINTEXT: "false"
+  DATANODE_TLS_CA: /etc/datanode/tls/ca.pem
+
 services:
   certificates:
     image: ${METASRV_IMAGE}
@@ -35,11 +45,12 @@ services:
     command:
       - cert
       - dev
-      # The image's user owns this directory, so it also owns a volume that is mounted here.
+      # The image's user owns these two directories, so it also owns the volumes that are mounted there.
       - --directory=/var/lib/datanode
+      - --datanode-directory=/var/lib/regions
       - --hosts=localhost,127.0.0.1,metasrv-1,metasrv-2,metasrv-3,datanode-1,datanode-2,datanode-3,datanode-4,datanode-5
       - --nodes=1,2,3,4,5
-    volumes: ["certificates:/var/lib/datanode"]
+    volumes: ["certificates:/var/lib/datanode", "datanode-certificates:/var/lib/regions"]
 
   metasrv-1:
     <<: *metasrv
@@ -49,40 +60,36 @@ services:
     <<: *metasrv
 
   datanode-1:
-    depends_on: *after-certificates
+    <<: *datanode
     environment:
-      DATANODE_TLS_CA: /etc/datanode/tls/ca.pem
+      <<: *datanode-tls
       DATANODE_TLS_CERTIFICATE: /etc/datanode/tls/datanode-1.pem
       DATANODE_TLS_KEY: /etc/datanode/tls/datanode-1.key
-    volumes: ["certificates:/etc/datanode/tls:ro"]
   datanode-2:
-    depends_on: *after-certificates
+    <<: *datanode
     environment:
-      DATANODE_TLS_CA: /etc/datanode/tls/ca.pem
+      <<: *datanode-tls
       DATANODE_TLS_CERTIFICATE: /etc/datanode/tls/datanode-2.pem
       DATANODE_TLS_KEY: /etc/datanode/tls/datanode-2.key
-    volumes: ["certificates:/etc/datanode/tls:ro"]
   datanode-3:
-    depends_on: *after-certificates
+    <<: *datanode
     environment:
-      DATANODE_TLS_CA: /etc/datanode/tls/ca.pem
+      <<: *datanode-tls
       DATANODE_TLS_CERTIFICATE: /etc/datanode/tls/datanode-3.pem
       DATANODE_TLS_KEY: /etc/datanode/tls/datanode-3.key
-    volumes: ["certificates:/etc/datanode/tls:ro"]
   datanode-4:
-    depends_on: *after-certificates
+    <<: *datanode
     environment:
-      DATANODE_TLS_CA: /etc/datanode/tls/ca.pem
+      <<: *datanode-tls
       DATANODE_TLS_CERTIFICATE: /etc/datanode/tls/datanode-4.pem
       DATANODE_TLS_KEY: /etc/datanode/tls/datanode-4.key
-    volumes: ["certificates:/etc/datanode/tls:ro"]
   datanode-5:
-    depends_on: *after-certificates
+    <<: *datanode
     environment:
-      DATANODE_TLS_CA: /etc/datanode/tls/ca.pem
+      <<: *datanode-tls
       DATANODE_TLS_CERTIFICATE: /etc/datanode/tls/datanode-5.pem
       DATANODE_TLS_KEY: /etc/datanode/tls/datanode-5.key
-    volumes: ["certificates:/etc/datanode/tls:ro"]
 
 volumes:
   certificates: {}
+  datanode-certificates: {}

@@ -66,6 +66,8 @@ x-metasrv: &metasrv
 
 x-metasrv-environment: &metasrv-environment
   METASRV_CONFIG: /etc/metasrv/metasrv.toml
+  # Only this machine and the other containers reach the ports.
+  METASRV_ALLOW_PLAINTEXT: "true"
   # The reference datanodes' storage rejects stale writers, so fencing mode is safe. This applies only to a new installation.
   METASRV_INITIAL_FENCING: "on"
   METASRV_ETCD_ENDPOINTS: http://etcd-1:2379,http://etcd-2:2379,http://etcd-3:2379
@@ -94,6 +96,7 @@ x-datanode: &datanode
 x-datanode-environment: &datanode-environment
   DATANODE_METASRV: metasrv-1:3002,metasrv-2:3002,metasrv-3:3002
   DATANODE_GRPC_ADDR: "[::]:4001"
+  DATANODE_ALLOW_PLAINTEXT: "true"
   DATANODE_DATA: /var/lib/datanode
   # All datanodes share this volume, so that any of them can open any region.
   DATANODE_SHARED: /var/lib/regions

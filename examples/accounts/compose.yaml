@@ -15,7 +15,7 @@ x-accounts: &accounts
     metasrv: {condition: service_healthy}
     postgres: {condition: service_healthy}
 
-x-database: &database postgres://postgres:only-for-trials@postgres/postgres
+x-database: &database postgres://postgres:only-for-trials@postgres/postgres?sslmode=disable
 
 x-health: &health
   interval: 1s
@@ -53,6 +53,8 @@ services:
       METASRV_ETCD_ENDPOINTS: http://etcd:2379
       METASRV_INITIAL_FENCING: "on"
       METASRV_GRPC_ADDR: 0.0.0.0:3002
+      # The port is not published, so only this machine and the other containers reach it.
+      METASRV_ALLOW_PLAINTEXT: "true"
       METASRV_ADVERTISE_ADDR: metasrv:3002
     healthcheck:
       <<: *health

@@ -1,5 +1,5 @@
 # Three workers in a namespace of their own, as datanodes of the metasrv in the namespace `metasrv`.
-# See docs/deploy/containers.md#run-sidecars.
+# They need the Secret feeds-tls. See docs/deploy/containers.md#run-sidecars.
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -26,7 +26,7 @@ spec:
         metasrv/datanode: "true"
     spec:
       automountServiceAccountToken: false
-      securityContext: {runAsNonRoot: true, runAsUser: 65532, seccompProfile: {type: RuntimeDefault}}
+      securityContext: {runAsNonRoot: true, runAsUser: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: feeds
           image: feeds:dev
@@ -35,6 +35,9 @@ spec:
             - {name: DATANODE_REGIONS, value: "8"}
             - {name: DATANODE_HTTP_ADDR, value: "0.0.0.0:7002"}
             - {name: DATANODE_SHUTDOWN_TIMEOUT, value: 25s}
+            - {name: DATANODE_TLS_CA, value: /etc/tls/ca.crt}
+            - {name: DATANODE_TLS_CERTIFICATE, value: /etc/tls/tls.crt}
+            - {name: DATANODE_TLS_KEY, value: /etc/tls/tls.key}
             - name: DATANODE_HOST
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
           # With --route or --key behind a Service: keep the ports open until the Service has dropped this pod.
@@ -42,3 +45,5 @@ spec:
           readinessProbe: {httpGet: {path: /ready, port: 7002}, periodSeconds: 2}
           resources: {requests: {cpu: 10m, memory: 64Mi}, limits: {memory: 256Mi}}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
+          volumeMounts: [{name: tls, mountPath: /etc/tls, readOnly: true}]
+      volumes: [{name: tls, secret: {secretName: feeds-tls, defaultMode: 0440}}]

@@ -12,6 +12,7 @@ from kubectl import (
     manual,
     nodes_with_regions,
     power_off,
+    refusal,
     settle,
     sh,
     wait_until_even,
@@ -38,9 +39,9 @@ def start_s3(run: Path) -> None:
 
 def check_refusal_on_a_volume() -> None:
     """A release with its regions on a volume cannot be switched to a bucket."""
-    sh(f"helm install {CHART} -n on-volume --create-namespace")
+    sh(f"helm install {CHART} -n on-volume --create-namespace --set tls.enabled=false")
     upgrade = f"helm upgrade {CHART} -n on-volume --reuse-values"
-    error = sh(f"! {upgrade} --set datanodes.bucket.url=s3://my-bucket/other 2>&1")
+    error = refusal(f"{upgrade} --set datanodes.bucket.url=s3://my-bucket/other")
     assert "would not move to the bucket" in error, error
     assert "DATANODE_SHARED" in sh("kubectl -n on-volume get statefulset datanode -o yaml")
     sh(upgrade)
@@ -59,7 +60,9 @@ def bucket(run: Path) -> dict:
     start_s3(run)
     check_refusal_on_a_volume()
     install(run)
-    writer = Writer()
+    writer = Writer(tls=True)
+    sh("kubectl -n metasrv create job sweep --from cronjob/datanode-sweep")
+    sh("kubectl -n metasrv wait --for condition=complete --timeout 120s job/sweep")
     sh(f"helm upgrade {CHART} -n metasrv --reuse-values --set datanodes.bucket.cache=32MiB")
     settle("datanode")
     writer.after("rollout of datanode")

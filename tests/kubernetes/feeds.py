@@ -17,7 +17,7 @@ def check():
 
 
 def feeds():
-    sh(manual("datanodes.enabled=false") + "kubectl apply -f examples/sidecar/kubernetes.yaml")
+    sh(manual("datanodes.enabled=false") + manual("examples/sidecar/kubernetes.yaml"))
     check()
     before = {node["node_id"] for node in metactl("node list")}
     sh(f"{KUBECTL} rollout restart deployment/feeds")

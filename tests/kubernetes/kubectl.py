@@ -11,6 +11,7 @@ from typing import Any, Callable
 
 METACTL = "kubectl -n metasrv exec metasrv-0 -- metactl"
 CLIENT = {"metasrv/client": "true"}
+TLS_MOUNTS = [{"name": "tls", "mountPath": "/tls"}]
 
 # A new leader moves nothing for 120 s, a new datanode waits for 60 s, and the planner runs every 30 s.
 BALANCE_SECONDS = 300
@@ -21,6 +22,11 @@ def sh(lines: str, stdin: str = "") -> str:
     done = subprocess.run(["bash", "-eo", "pipefail", "-c", lines], input=stdin, text=True, capture_output=True, timeout=300)
     assert done.returncode == 0, f"{lines}\nexit code {done.returncode}\n{done.stdout}{done.stderr}"
     return done.stdout
+
+
+def refusal(line: str) -> str:
+    """Runs a command that has to fail, and returns its output."""
+    return sh(f"! {line} 2>&1")
 
 
 def manual(phrase: str) -> str:
@@ -60,10 +66,15 @@ def pod(name: str, container: dict, labels: dict, namespace: str = "default", **
     create("Pod", "v1", {"name": name, "namespace": namespace, "labels": labels}, spec=spec)
 
 
-def job(name: str, line: str, labels: dict, namespace: str = "default") -> int:
-    """Runs a program of the image in a new pod, once, and returns its exit code."""
-    container = {"image": "metasrv:dev", "command": line.split()}
-    pod(name, container, labels, namespace)
+def tls_volumes(secret: str) -> list[dict]:
+    return [{"name": "tls", "secret": {"secretName": secret, "optional": True}}]
+
+
+def job(name: str, line: str, labels: dict, namespace: str = "default", secret: str = "none", **variables: str) -> int:
+    """Runs a program of the image in a new pod, once, and returns its exit code. The Secret's files are in /tls."""
+    environment = [{"name": name, "value": value} for name, value in variables.items()]
+    container = {"image": "metasrv:dev", "command": line.split(), "env": environment, "volumeMounts": TLS_MOUNTS}
+    pod(name, container, labels, namespace, volumes=tls_volumes(secret))
     return int(eventually(f"{name} ends", lambda: field(name, ".status.containerStatuses[0].state.terminated.exitCode", namespace)))
 
 
@@ -102,12 +113,10 @@ class Writer:
         self.gaps: dict[str, int] = {}
         self.lost = 0
         if tls:
-            secret = json.loads(sh("kubectl -n metasrv get secret metasrv-scrape-tls -o json"))
-            create("Secret", "v1", {"name": "tls"}, data=secret["data"])
+            sh(manual("--role client"))
         arguments = ["metasrv.metasrv.svc:3002"] + ["/tls"] * tls
-        container = {"image": "metasrv-pod-writer:offline", "args": arguments, "volumeMounts": [{"name": "tls", "mountPath": "/tls"}]}
-        volumes = [{"name": "tls", "secret": {"secretName": "tls", "optional": True}}]
-        pod("writer", container, CLIENT, volumes=volumes, nodeName=field("datanode-1", ".spec.nodeName"))
+        container = {"image": "metasrv-pod-writer:offline", "args": arguments, "volumeMounts": TLS_MOUNTS}
+        pod("writer", container, CLIENT, volumes=tls_volumes("shop-tls"), nodeName=field("datanode-1", ".spec.nodeName"))
         self.ip = eventually("the writer starts", lambda: field("writer", ".status.podIP", "default"))
         assert eventually("the writer writes", self.report)["regions"] == 12
 

@@ -9,12 +9,13 @@ The figures go to TARGET/figures/kubernetes.json, and the logs to TARGET/kuberne
     dev         restarts, scaling, a full etcd and a lost quorum
     uncached    restarts without a DNS cache
     tls         restarts with TLS on IPv6
-    production  three machines, a power failure, and a replaced etcd member
+    production  three machines with TLS, a renewal, a power failure, and a replaced etcd member
     one-node    separate machines on one node, with the overlay and with the chart
     two-nodes   the same on two nodes
     embed       the Helm chart with examples/embed
     sidecar     the Helm chart with examples/sidecar
     bucket      the Helm chart with MinIO
+    switch      upgrades of release 0.1.4 without TLS, and turning TLS on; needs the git history
 
 A case calls `manual("PHRASE")` to get the `sh` block of docs/deploy/containers.md that contains that phrase. Each phrase must
 appear in exactly one block.
@@ -30,6 +31,7 @@ from pathlib import Path
 from bucket import bucket
 from feeds import feeds
 from kubectl import CLIENT, METACTL, Writer, create, eventually, field, job, manual, metactl, pod, power_off, settle, sh, wait_until_even
+from switch import switch
 
 RUN = Path(sys.argv[1]).resolve() / "kubernetes/run"
 ETCDCTL = "kubectl -n metasrv exec etcd-0 -- etcdctl"
@@ -40,7 +42,7 @@ LEASE_SECONDS = 5
 
 
 def install(overlay: str) -> float:
-    """Applies an overlay in a namespace that denies all traffic by default. Returns the seconds until 12 regions are writable."""
+    """Applies an overlay, and makes its namespace deny all traffic by default. Returns the seconds until 12 regions are writable."""
     sh("kubectl apply -f deploy/kubernetes/base/metasrv/namespace.yaml")
     deny = {"podSelector": {}, "policyTypes": ["Ingress", "Egress"]}
     create("NetworkPolicy", "networking.k8s.io/v1", {"name": "deny", "namespace": "metasrv"}, spec=deny)
@@ -146,7 +148,7 @@ def uncached() -> dict:
 
 
 def tls() -> dict:
-    sh(manual("dev-secrets.sh"))
+    sh(manual("overlays/dev-tls"))
     install("deploy/kubernetes/overlays/dev-tls")
     replace_pods(writer := Writer(tls=True))
     return {"tls_gap_max_ms": max(writer.gaps.values()), "lost_puts": writer.lost}
@@ -161,16 +163,34 @@ def observe() -> None:
         spec = {"group": group, "scope": "Namespaced", "names": {"kind": kind, "plural": plural}, "versions": versions}
         create("CustomResourceDefinition", "apiextensions.k8s.io/v1", {"name": f"{plural}.{group}"}, spec=spec)
     sh("kubectl create namespace monitoring")
-    eventually("observe is applied", lambda: sh("kubectl apply -k deploy/kubernetes/overlays/observe"))
+    eventually("observe is applied", lambda: sh("kubectl apply -k deploy/kubernetes/overlays/observe-tls"))
+    secret = json.loads(sh("kubectl -n metasrv get secret metasrv-scrape-tls -o json"))
+    create("Secret", "v1", {"name": "scrape", "namespace": "monitoring"}, data=secret["data"])
+    files = {"METASRV_TLS_CA": "/tls/ca.crt", "METASRV_TLS_CERTIFICATE": "/tls/tls.crt", "METASRV_TLS_KEY": "/tls/tls.key"}
     ask = f"metasrv health --timeout 8s --http-addr {field('metasrv-0', '.status.podIP')}:3003"
-    assert job("scraper", ask, {}, "monitoring") == 0
+    assert job("scraper", ask, {}, "monitoring", "scrape", METASRV_ADVERTISE_ADDR="metasrv:3002", **files) == 0
+
+
+def check_strangers() -> None:
+    """The label alone gives a pod no control, and neither does a client's certificate."""
+    ask = "metactl --metasrv metasrv.metasrv.svc:3002 --timeout 8s failover pause --for 1m --reason test"
+    assert job("labelled", ask, CLIENT) == 3
+    assert job("shop", f"{ask} --tls-ca /tls/ca.crt --tls-certificate /tls/tls.crt --tls-key /tls/tls.key", CLIENT, secret="shop-tls") != 0
+    assert "requires the identity admin" in sh("kubectl logs shop")
 
 
 def production() -> dict:
     """Three machines without labels for zones. The leader's is lost, with the volume of a member of etcd."""
+    sh("metactl cert dev --directory etcd --hosts localhost,etcd-0,etcd-1,etcd-2")
+    sh("cp etcd/ca.pem etcd-ca.pem; cp etcd/etcd.pem etcd-client.pem; cp etcd/etcd.key etcd-client.key")
+    sh(manual("overlays/production").replace("deploy/kubernetes/overlays/production", "tests/kubernetes/production"))
     install("tests/kubernetes/production")
-    writer = Writer()
+    writer = Writer(tls=True)
     observe()
+    check_strangers()
+    sh(manual("kubernetes renew"))
+    settle("datanode")
+    writer.after("renewal")
     replicas, members = ({field(f"{name}-{n}", ".spec.nodeName"): f"{name}-{n}" for n in range(3)} for name in ("metasrv", "etcd"))
     assert len(replicas) == len(members) == 3, (replicas, members)
     machine = min(replicas.keys() - {field(name, ".spec.nodeName") for name in ("metasrv-0", "datanode-1")})
@@ -186,7 +206,7 @@ def production() -> dict:
     assert field(replicas[machine], ".spec.nodeName") == "", "the lost replica must wait for a machine of its own"
     assert sh(f"{ETCDCTL} member list").count(" started") == 3
     writer.after("member replaced")
-    return {"machine_gap_max_ms": max(writer.gaps.values()), "lost_puts": writer.lost}
+    return {"machine_gap_max_ms": max(writer.gaps["machine lost"], writer.gaps["member replaced"]), "lost_puts": writer.lost}
 
 
 def surplus_pods() -> dict:
@@ -204,7 +224,7 @@ def surplus_pods() -> dict:
     edits = "s|registry.example/metasrv:.*|metasrv:dev|; s|cpu: .*|cpu: 10m|; s|etcd-..example|127.0.0.1|g"
     sh(f"kubectl kustomize deploy/kubernetes/overlays/production | sed '{edits}' | kubectl apply -f -")
     eventually("the overlay's replicas are separate", lambda: is_separate("metasrv", "metasrv", 3))
-    sh("helm install metasrv deploy/helm/metasrv -n chart --create-namespace --set separateMachines=true,replicas=5,datanodes.enabled=false")
+    sh("helm install metasrv deploy/helm/metasrv -n chart --create-namespace --set separateMachines=true,replicas=5,datanodes.enabled=false,tls.enabled=false")
     eventually("the chart's pods are separate", lambda: is_separate("chart", "metasrv", 5) and is_separate("chart", "etcd", 3))
     return {}
 
@@ -233,12 +253,19 @@ CASES = {
     "two-nodes": (surplus_pods, {"NODES": "2"}),
     "embed": (embed, {}),
     "sidecar": (feeds, {}),
+    "switch": (switch, {}),
     "bucket": (lambda: bucket(RUN), {"NODES": "3"}),
 }
 
 
 def main(target: str, *names: str) -> None:
     if "CLUSTER_PART" in os.environ:
+        # The manual's commands write keys into the working directory.
+        workstation = RUN / "workstation"
+        workstation.mkdir()
+        for name in ("deploy", "docs", "examples", "tests"):
+            (workstation / name).symlink_to(Path(name).resolve())
+        os.chdir(workstation)
         (RUN / "figures.json").write_text(json.dumps(CASES[names[0]][0]()))
         return
     if not set(names) <= CASES.keys():

@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
-use metasrv_tests::manifests::services::{findings, over};
+use metasrv_tests::manifests::container::Container;
+use metasrv_tests::manifests::services::{findings, made_once, over};
 use metasrv_tests::manifests::tools::{etcd_settings, output, parse, tool, top};
 use metasrv_tests::skip;
 use serde_json::{Value, json};
@@ -76,7 +77,27 @@ fn services_with_certificates_fit_too() {
     }
 }
 
-/// Goal: the check above finds what it is there for. Method: one mistake at a time in a file that is right.
+/// Goal: with certificates, no service allows plaintext, and no datanode can issue certificates or act as an operator. Method: the
+/// variables and the mounted files of each service.
+#[test]
+fn no_datanode_gets_the_key_of_the_ca() {
+    let file = secured();
+    let volumes = made_once(&file["services"]["certificates"]).unwrap();
+    for (name, service) in file["services"].as_object().unwrap() {
+        let container = Container::of_service(name, service, &volumes);
+        let allows = container.environment.iter().find(|(name, _)| name.ends_with("_ALLOW_PLAINTEXT"));
+        assert!(allows.is_none_or(|(_, value)| value == "false"), "{name}");
+        if container.program() == "datanode" {
+            let keys = Vec::from_iter(container.files.keys().filter(|path| path.ends_with(".key")));
+            assert!(
+                !keys.is_empty() && keys.iter().all(|path| path.contains("/datanode-")),
+                "{name}: {keys:?}"
+            );
+        }
+    }
+}
+
+/// Goal: `findings` finds what it is there for. Method: one mistake at a time in a file that is right.
 #[test]
 fn a_mistake_in_the_file_is_found() {
     let mistakes = [

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 const PRODUCTION: &str = "datanodes.enabled=false,separateMachines=true,image.repository=registry.example/metasrv,image.tag=0.2.0,\
     resources.requests.memory=1Gi,resources.limits.memory=2Gi,\
-    etcd.endpoints={http://etcd-0.example:2379,http://etcd-1.example:2379,http://etcd-2.example:2379} --set-string resources.requests.cpu=1";
+    etcd.endpoints={https://etcd-0.example:2379,https://etcd-1.example:2379,https://etcd-2.example:2379} --set-string resources.requests.cpu=1";
 
 /// Returns whether the test must be skipped.
 fn helm_is_missing() -> bool {
@@ -29,7 +29,8 @@ fn chart(set: &str) -> Result<Vec<Value>, String> {
 
 /// By kind and name, without the hashes of ConfigMaps, which each tool makes in its own way, and without the namespace, which is no chart's.
 fn comparable(objects: &[Value]) -> BTreeMap<String, Value> {
-    let mut text = json!(objects).to_string();
+    // The chart checks the running replicas, so it needs no label from components/tls-guard.
+    let mut text = json!(objects).to_string().replace(r#","metasrv/tls":"true""#, "");
     for hashed in of_kind(objects, "ConfigMap").map(name).filter(|name| *name != "metasrv-dashboard") {
         text = text.replace(hashed, hashed.rsplit_once('-').unwrap().0);
     }
@@ -47,11 +48,14 @@ fn the_chart_gives_the_objects_of_the_overlays() {
         return;
     }
     for (overlays, set) in [
-        ("dev observe", "monitoring.enabled=true"),
-        ("dev-tls observe-tls", "monitoring.enabled=true,tls.enabled=true"),
-        ("s3", "datanodes.bucket.url=s3://my-bucket/metasrv,datanodes.bucket.sweep.mode=off"),
+        ("dev observe", "monitoring.enabled=true,tls.enabled=false"),
+        ("dev-tls observe-tls", "monitoring.enabled=true"),
+        (
+            "s3",
+            "datanodes.bucket.url=s3://my-bucket/metasrv,datanodes.bucket.sweep.mode=off,tls.enabled=false",
+        ),
         ("production", PRODUCTION),
-        ("production-tls", &format!("tls.enabled=true,tls.byAddress=false,tls.issuer=metasrv,{PRODUCTION}")),
+        ("production observe-tls", &format!("monitoring.enabled=true,{PRODUCTION}")),
     ] {
         let wanted = comparable(&Vec::from_iter(overlays.split(' ').flat_map(overlay)));
         let found = comparable(&chart(set).unwrap());
@@ -72,11 +76,7 @@ fn values_arrive_and_mistakes_are_refused() {
     }
     for (set, object, wanted) in [
         ("replicas=5", "StatefulSet metasrv", r#""replicas":5"#),
-        (
-            "replicas=5,tls.enabled=true,tls.issuer=ca -n other",
-            "Certificate metasrv",
-            "metasrv-4.metasrv-peers.other.svc",
-        ),
+        ("replicas=5,tls.issuer=ca -n other", "Certificate metasrv", "metasrv-4.metasrv-peers.other.svc"),
         (
             "settings.full-rate-nodes=2000000",
             "StatefulSet metasrv",
@@ -89,6 +89,15 @@ fn values_arrive_and_mistakes_are_refused() {
             "StatefulSet metasrv",
             r#"METASRV_INITIAL_FENCING","value":"false""#,
         ),
+        (
+            "etcd.endpoints={https://e:2379},etcd.clientSecret=ours",
+            "StatefulSet metasrv",
+            r#""secretName":"ours""#,
+        ),
+        ("etcd.endpoints={https://e:2379},tls.enabled=false", "StatefulSet metasrv", "METASRV_ETCD_TLS_KEY"),
+        ("etcd.peerTls=false", "StatefulSet etcd", "--listen-peer-urls=http://"),
+        ("tls.byAddress=false", "StatefulSet metasrv", ".svc:3002"),
+        ("tls.issuer=ca", "Certificate metasrv-scrape", "/viewer"),
         ("etcd.storage=33Gi", "StatefulSet etcd", "33Gi"),
         ("datanodes.storage=7Gi", "PersistentVolumeClaim regions", "7Gi"),
         (
@@ -97,7 +106,7 @@ fn values_arrive_and_mistakes_are_refused() {
             "9000",
         ),
         (
-            "datanodes.bucket.url=s3://abc,datanodes.bucket.secret=keys,tls.enabled=true",
+            "datanodes.bucket.url=s3://abc,datanodes.bucket.secret=keys",
             "StatefulSet datanode",
             r#""secretRef":{"name":"keys"}"#,
         ),
@@ -116,7 +125,8 @@ fn values_arrive_and_mistakes_are_refused() {
     for (set, said) in [
         ("replica=5", "replica"),
         ("replicas=0", "replicas"),
-        ("tls.issuer=ca", "tls.enabled"),
+        ("tls.issuer=ca,tls.enabled=false", "tls.enabled"),
+        ("tls.enabled=null", "enabled"),
         ("datanodes.bucket.url=abc", "url"),
     ] {
         assert!(chart(set).unwrap_err().contains(said), "{set}");
@@ -125,7 +135,7 @@ fn values_arrive_and_mistakes_are_refused() {
 
 /// Returns the pod of each workload by name, with all patches that the chart can apply.
 fn pods(set: &str) -> BTreeMap<String, Value> {
-    let objects = chart(&format!("datanodes.bucket.url=s3://abc,tls.enabled=true,{set}")).unwrap();
+    let objects = chart(&format!("datanodes.bucket.url=s3://abc,{set}")).unwrap();
     validate(&objects, "1.31").unwrap();
     let pod = |object: &Value| {
         let pod = object.pointer("/spec/template/spec");
@@ -211,7 +221,7 @@ fn only_a_new_installation_or_an_operator_schedules_the_sweep() {
         comparable(&chart(&format!("datanodes.bucket.url=s3://abc{flags}")).unwrap())
             .remove("CronJob datanode-sweep")
     };
-    let job = sweep(",tls.enabled=true").unwrap().to_string();
+    let job = sweep("").unwrap().to_string();
     for wanted in [
         r#"["storage","sweep","--yes","--keep","7d"]"#,
         "s3://abc",
@@ -223,7 +233,7 @@ fn only_a_new_installation_or_an_operator_schedules_the_sweep() {
     }
     assert!(sweep(" --is-upgrade").is_none() && sweep(",datanodes.bucket.sweep=null --is-upgrade").is_none());
     assert!(sweep(",datanodes.bucket.sweep.mode=on --is-upgrade").is_some());
-    validate(&chart("datanodes.bucket.url=s3://abc,tls.enabled=true").unwrap(), "1.31").unwrap();
+    validate(&chart("datanodes.bucket.url=s3://abc").unwrap(), "1.31").unwrap();
 }
 
 #[test]

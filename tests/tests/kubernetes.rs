@@ -21,10 +21,10 @@ const VERSIONS: [&str; 2] = ["1.31", "1.37"];
 /// Kinds of the Prometheus operator, which have no schema among those of Kubernetes.
 const SOMEBODY_ELSES: [&str; 2] = ["ServiceMonitor", "PrometheusRule"];
 
-/// What is applied together: `observe` refers to what the others bring.
+/// What is applied together without TLS: `observe` refers to what the others bring.
 fn applied() -> Vec<(&'static str, Vec<Value>)> {
     let observed = [overlay("dev"), overlay("observe")].concat();
-    vec![("dev and observe", observed), ("production", overlay("production")), ("s3", overlay("s3"))]
+    vec![("dev and observe", observed), ("s3", overlay("s3"))]
 }
 
 fn read(path: &str) -> String {
@@ -263,6 +263,23 @@ fn pods_advertise_their_addresses_and_know_the_service() {
             assert!(value("_ADVERTISE_ADDR").contains("[10.244.1.5]:"), "{set:?}");
             assert!(value("_METASRV").split(',').any(|addr| addr == "metasrv:3002"), "{set:?}");
         }
+    }
+}
+
+/// Goal: only the overlays for trials allow plaintext, so an overlay of a user is closed by default.
+#[test]
+fn only_dev_and_s3_allow_plaintext() {
+    for (name, count) in [
+        ("dev", 2),
+        ("s3", 2),
+        ("dev-tls", 0),
+        ("production", 0),
+        ("../base/metasrv", 0),
+        ("../base/datanode", 0),
+    ] {
+        let objects = overlay(name);
+        let sets = json!(Vec::from_iter(of_kind(&objects, "StatefulSet"))).to_string();
+        assert_eq!(sets.matches("_ALLOW_PLAINTEXT").count(), count, "{name}");
     }
 }
 

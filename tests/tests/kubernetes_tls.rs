@@ -9,11 +9,14 @@ use metasrv_tests::manifests::tools::{overlay, validate};
 use metasrv_tests::manifests::{pods, programs, secrets, wiring};
 use serde_json::{Value, json};
 
-/// What is applied together, with the Secrets that `dev-secrets.sh` makes.
+/// What is applied together, with the Secrets of `metactl cert kubernetes`.
 fn applied() -> Vec<(&'static str, Vec<Value>)> {
     let made = secrets::made();
     let dev = [overlay("dev-tls"), overlay("observe-tls"), made.clone()].concat();
-    vec![("dev-tls and observe-tls", dev), ("production-tls", [overlay("production-tls"), made].concat())]
+    let mut of_own_etcd = named(&made, "Secret", "etcd-tls").unwrap().clone();
+    of_own_etcd["metadata"]["name"] = json!("etcd-client-tls");
+    let production = [overlay("production"), overlay("observe-tls"), made, vec![of_own_etcd]].concat();
+    vec![("dev-tls and observe-tls", dev), ("production and observe-tls", production)]
 }
 
 fn findings(objects: &[Value]) -> Vec<String> {
@@ -67,8 +70,8 @@ fn replicas(objects: &[Value]) -> Vec<String> {
 /// Goal: manifests that a cluster takes. Method: strict validation by the schemas of two versions.
 #[test]
 fn overlays_with_certificates_are_valid() {
-    for name in ["dev-tls", "observe-tls", "production-tls"] {
-        let theirs = ["ServiceMonitor", "PrometheusRule", "Certificate"];
+    for name in ["dev-tls", "observe-tls"] {
+        let theirs = ["ServiceMonitor", "PrometheusRule"];
         let objects = overlay(name);
         let ours: Vec<Value> =
             objects.into_iter().filter(|object| !theirs.contains(&text(object, "/kind"))).collect();
@@ -79,7 +82,7 @@ fn overlays_with_certificates_are_valid() {
 }
 
 /// Goal: what no schema sees: Secrets that are there, files that the programs take, probes that can be asked. Method: as without
-/// certificates, with those of `dev-secrets.sh`; and mistakes are found.
+/// certificates, with those of `metactl cert kubernetes`; and mistakes are found.
 #[test]
 fn certificates_reach_the_programs_that_use_them() {
     let all = applied();
@@ -128,6 +131,24 @@ fn certificates_reach_the_programs_that_use_them() {
     }
 }
 
+/// Goal: a datanode cannot act as another one. Method: the keys among the files of its container.
+#[test]
+fn a_datanode_gets_only_its_own_key() {
+    let objects = [overlay("dev-tls"), secrets::made()].concat();
+    let workload = named(&objects, "StatefulSet", "datanode").unwrap();
+    let files = Container::of_pod(&objects, workload, &containers(workload)[0]).files;
+    let keys = Vec::from_iter(files.values().filter(|content| content.contains("PRIVATE KEY")));
+    assert_eq!(keys, [text(named(&objects, "Secret", "datanode-tls").unwrap(), "/stringData/1.key")]);
+}
+
+/// Goal: cert-manager gives Prometheus no access to data. Method: the identity that its Certificate asks for.
+#[test]
+fn prometheus_is_a_viewer() {
+    let certificates = overlay("../components/cert-manager");
+    let uris = at(named(&certificates, "Certificate", "metasrv-scrape").unwrap(), "/spec/uris");
+    assert_eq!(uris, &json!(["spiffe://metasrv.example/metasrv/viewer"]));
+}
+
 /// Goal: nobody is refused for a name. Method: hands are shaken with the holder of each certificate by every name at which the
 /// manifests say that it is reached; a name of somebody else is refused; and cert-manager is asked for the same names.
 #[tokio::test]
@@ -147,8 +168,8 @@ async fn certificates_are_good_for_the_names_in_the_manifests() {
     let stranger = ["metasrv-3.metasrv-peers".to_owned()];
     assert_eq!(secrets::unfit(&objects, "metasrv-tls", files, &stranger).await.len(), 1);
 
-    let production = overlay("production-tls");
-    let asked = named(&production, "Certificate", "metasrv").unwrap();
+    let (production, certificates) = (overlay("production"), overlay("../components/cert-manager"));
+    let asked = named(&certificates, "Certificate", "metasrv").unwrap();
     let asked: BTreeSet<String> =
         list(asked, "/spec/dnsNames").iter().filter_map(Value::as_str).map(str::to_owned).collect();
     let missing: Vec<String> =

@@ -1,4 +1,4 @@
-# These defaults produce the same objects as overlays/dev. Object names are fixed, so install only one release per namespace.
+# These defaults produce the same objects as overlays/dev-tls. Object names are fixed, so install only one release per namespace.
 
 # The image of the replicas and the reference datanodes.
 image:
@@ -38,6 +38,10 @@ storageClass: ""
 etcd:
   # The URLs of your own etcd. If empty, the chart runs three etcd members, without backups.
   endpoints: []
+  # If those URLs start with https://: your Secret with etcd's ca.crt, and the tls.crt and tls.key that the replicas present.
+  clientSecret: etcd-client-tls
+  # With tls.enabled, the chart's etcd also uses TLS between its members. An existing etcd keeps the choice that it was created with.
+  peerTls: true
   image:
     repository: quay.io/coreos/etcd
     tag: v3.5.36
@@ -83,9 +87,9 @@ datanodes:
     writeBuffer: 64MiB
 
 tls:
-  # Needs the Secret metasrv-tls. The chart's etcd also needs etcd-tls, and its datanodes need datanode-tls. If etcd's URLs start with
-  # https://, the replicas present their own certificate to etcd. See docs/deploy/containers.md.
-  enabled: false
+  # Needs the Secrets of `metactl cert kubernetes init`. If false, any pod that reaches the cluster can delete all its data.
+  # See docs/deploy/containers.md.
+  enabled: true
   # Advertise NAME@IP:PORT. Set this to false if a client accepts only HOST:PORT. See docs/deploy/containers.md.
   byAddress: true
   # The name of a cert-manager Issuer. If set, cert-manager creates the Secrets for the replicas, metactl and Prometheus.

@@ -7,6 +7,8 @@
 //! embed ready 7001                                       a readiness probe, at $POD_IP or 127.0.0.1
 //! ```
 //!
+//! If metasrv uses TLS, set `TLS_CA`, `TLS_CERTIFICATE` and `TLS_KEY`. The example's own port stays plaintext.
+//!
 //! This file has the server and the routing, `store.rs` implements `RegionServer`, and `log.rs` fences the files.
 //! The log is in the package's library. If you copy and rename the package, change the imports of `embed::log` to match.
 
@@ -17,7 +19,7 @@ mod tests;
 use std::io::Result as Io;
 use std::{path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
 
-use datanode::prelude::*;
+use datanode::{ClientTls, prelude::*, tls::TlsFiles};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::{net::TcpListener, net::TcpStream, sync::OnceCell, task::JoinHandle};
@@ -112,6 +114,13 @@ async fn ask(addr: &str, line: &str) -> Result<String, Status> {
     }
 }
 
+/// Returns the files for connecting to metasrv with TLS, if the environment names them.
+fn tls_files() -> Result<Option<TlsFiles>, String> {
+    let names = ["TLS_CA", "TLS_CERTIFICATE", "TLS_KEY"];
+    let [ca, certificate, key] = names.map(|name| std::env::var_os(name).map(PathBuf::from));
+    TlsFiles::from_paths(ca, certificate, key).map_err(|missing| format!("{} is not set", names[missing]))
+}
+
 async fn run(arguments: Vec<String>) -> Result<String, Box<dyn std::error::Error>> {
     let (id, addr, metasrv, directory) = match arguments.as_slice() {
         [verb, addr, words @ ..] if verb == "ask" => {
@@ -127,7 +136,9 @@ async fn run(arguments: Vec<String>) -> Result<String, Box<dyn std::error::Error
     };
     let mut terminate = signal(SignalKind::terminate())?;
     let store = Arc::new(tokio::task::spawn_blocking(move || Store::new(&directory)).await??);
-    let client = MetaClient::datanode(metasrv.split(','), id)?;
+    let mut config = MetaClientConfig::new(metasrv.split(','), Role::Datanode, id);
+    config.tls = tls_files()?.map(ClientTls::new).transpose()?;
+    let client = MetaClient::try_new(config)?;
     let options = HeartbeatTaskOptions::new(client.clone(), addr, store.clone()).with_keyspaces([KEYSPACE]);
     let task = Arc::new(HeartbeatTask::try_new(options)?);
     task.start();

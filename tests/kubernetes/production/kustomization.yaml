@@ -4,13 +4,16 @@ kind: Kustomization
 namespace: metasrv
 resources:
   - ../../../deploy/kubernetes/overlays/production
-  - ../../../deploy/kubernetes/base/etcd
+  - etcd
   - ../../../deploy/kubernetes/base/datanode
+components:
+  - ../../../deploy/kubernetes/components/tls-datanode
+  - ../../../deploy/kubernetes/components/tls-by-address
 configMapGenerator:
   - name: metasrv-etcd
     behavior: merge
     literals:
-      - endpoints=http://etcd-0:2379,http://etcd-1:2379,http://etcd-2:2379
+      - endpoints=https://etcd-0:2379,https://etcd-1:2379,https://etcd-2:2379
 images:
   - {name: metasrv, newTag: offline}
   - {name: etcd, newName: metasrv-etcd, newTag: offline}

@@ -53,8 +53,14 @@ impl Container {
             let data = map.and_then(|map| map["data"].as_object());
             let secret = named(objects, "Secret", of("/secret/secretName"));
             let data = data.or_else(|| secret?["stringData"].as_object());
+            let only =
+                substituted(&[text(mount, "/subPath"), text(mount, "/subPathExpr")].concat(), &environment);
             for (file, content) in data.into_iter().flatten() {
-                let path = format!("{}/{file}", text(mount, "/mountPath"));
+                let path = match only.as_str() {
+                    "" => format!("{}/{file}", text(mount, "/mountPath")),
+                    only if only == file => text(mount, "/mountPath").to_owned(),
+                    _ => continue,
+                };
                 files.insert(path, content.as_str().unwrap_or_default().to_owned());
             }
         }

@@ -1,35 +1,22 @@
-//! The Secrets that `deploy/kubernetes/dev-secrets.sh` makes, as objects with their contents in `stringData`; and whether the
-//! certificates in them are good for the names by which their holders are reached.
+//! The Secrets that `metactl cert kubernetes init` prints, and whether the certificates in them are good for the names by which
+//! their holders are reached.
 
-use std::path::Path;
 use std::process::Command;
 
 use metasrv_tls::{ClientTls, Clients, OwnCertificate, ServerTls, TlsFiles};
 use serde_json::Value;
 
-use super::object::{named, text};
-use super::tools::{output, tool, top};
+use super::object::{list, named, text};
+use super::tools::output;
 use crate::binaries::binary;
 
-/// Contents are in base 64 there.
-const READABLE: &str = "\
-import base64, json, sys, yaml
-docs = [doc for doc in yaml.safe_load_all(sys.stdin) if doc]
-for doc in docs:
-    if doc['kind'] == 'Secret':
-        doc['stringData'] = {name: base64.b64decode(data).decode() for name, data in doc.pop('data').items()}
-print(json.dumps(docs))";
-
-/// They, and the namespace that they are in. Panics where the script fails.
+/// Returns the Secrets of a new installation, with their contents in `stringData`. Panics if the command fails.
 pub fn made() -> Vec<Value> {
-    let beside = |path: &Path| path.parent().expect("a program is in a directory").display().to_string();
-    let path =
-        [beside(&binary("metactl")), beside(&tool("kubectl")), std::env::var("PATH").unwrap_or_default()];
-    let mut script = Command::new("sh");
-    script.arg(top().join("deploy/kubernetes/dev-secrets.sh")).env("PATH", path.join(":"));
-    let yaml = output(&mut script, "").unwrap_or_else(|why| panic!("{why}"));
-    let json = output(Command::new(tool("python3")).args(["-c", READABLE]), &yaml);
-    serde_json::from_str(&json.unwrap_or_else(|why| panic!("{why}"))).expect("Python writes JSON")
+    let directory = tempfile::tempdir().expect("the temporary directory is writable");
+    let mut metactl = Command::new(binary("metactl"));
+    metactl.current_dir(directory.path()).args(["cert", "kubernetes", "init", "--datanodes", "3"]);
+    let printed = output(&mut metactl, "").unwrap_or_else(|why| panic!("{why}"));
+    list(&serde_json::from_str(&printed).expect("metactl prints JSON"), "/items").to_vec()
 }
 
 /// Shakes hands with the holder of this Secret's certificate, of which the files have these names, expecting each of these

@@ -90,22 +90,30 @@ fn runs_once(service: &Value) -> bool {
     text(service, "/restart") == "no"
 }
 
-/// What a service makes that runs once: it is run here, in a directory of its own, and its volume holds what is there then.
-fn made_once(service: &Value) -> Result<Volumes, String> {
+/// Runs a service that runs once, with a directory for each of its volumes. Returns the files that it leaves in them.
+///
+/// # Errors
+/// The service's program fails.
+pub fn made_once(service: &Value) -> Result<Volumes, String> {
     let container = Container::of_service("", service, &Volumes::new());
-    let program = container.program();
-    let volume = list(service, "/volumes").first().and_then(Value::as_str).unwrap_or_default();
-    let (volume, place) = volume.split_once(':').ok_or("it has no volume to leave anything in")?;
     let directory = tempfile::tempdir().map_err(|error| error.to_string())?;
-    let here = directory.path().to_string_lossy();
-    let words = container.words.iter().skip(1).map(|word| word.replace(place, &here));
-    output(Command::new(binary(&program)).args(words), "")?;
-    let mut files = BTreeMap::new();
-    for entry in std::fs::read_dir(directory.path()).map_err(|error| error.to_string())?.flatten() {
-        let content = std::fs::read_to_string(entry.path()).map_err(|error| error.to_string())?;
-        files.insert(entry.file_name().to_string_lossy().into_owned(), content);
+    let mounts = || list(service, "/volumes").iter().filter_map(|mount| mount.as_str()?.split_once(':'));
+    let words = container.words.iter().skip(1).map(|word| {
+        mounts().fold(word.clone(), |word, (volume, place)| {
+            word.replace(place, &directory.path().join(volume).to_string_lossy())
+        })
+    });
+    output(Command::new(binary(&container.program())).args(words), "")?;
+    let mut volumes = Volumes::new();
+    for (volume, _) in mounts() {
+        let mut files = BTreeMap::new();
+        for entry in directory.path().join(volume).read_dir().into_iter().flatten().flatten() {
+            let content = std::fs::read_to_string(entry.path()).map_err(|error| error.to_string())?;
+            files.insert(entry.file_name().to_string_lossy().into_owned(), content);
+        }
+        volumes.insert(volume.to_owned(), files);
     }
-    Ok(Volumes::from([(volume.to_owned(), files)]))
+    Ok(volumes)
 }
 
 /// Two files as Compose reads them together: maps are merged, these lists are joined, and all else is replaced.

@@ -13,7 +13,7 @@
   {{- end }}
 {{- end }}
 
-{{/* (list $ OBJECT FILE): applies a JSON patch of components/. Lists are appended to, or have an item replaced. */}}
+{{/* (list $ OBJECT FILE): applies a JSON patch of components/. A path has no escaped characters. */}}
 {{- define "metasrv.patch" }}
   {{- range $step := (first .).Files.Get (print "kubernetes/components/" (last .)) | fromYamlArray }}
     {{- $path := splitList "/" $step.path | rest }}
@@ -32,7 +32,7 @@
       {{- $_ := append $at $step.value | set $above (initial $path | last) }}
     {{- else }}
       {{- $index := last $path | atoi }}
-      {{- $_ := concat (slice $at 0 $index) (list $step.value) (slice $at (add1 $index)) | set $above (initial $path | last) }}
+      {{- $_ := concat (slice $at 0 $index) (list $step.value) (slice $at (eq $step.op "add" | ternary $index (add1 $index))) | set $above (initial $path | last) }}
     {{- end }}
   {{- end }}
 {{- end }}

@@ -11,6 +11,10 @@
   {{- end }}
   {{- $pod := pick $datanode "serviceAccountName" "automountServiceAccountToken" "enableServiceLinks" "securityContext" "imagePullSecrets" }}
   {{- if $values.tls.enabled }}
+    {{- if not $values.tls.issuer }}
+      {{- $cure := "The sweep needs it. Create it, or add --set datanodes.bucket.sweep.mode=off" }}
+      {{- include "metasrv.requireSecret" (list (first .) "metasrv-admin-tls" (list "tls.crt" "tls.key") $cure) }}
+    {{- end }}
     {{- range $name, $file := dict "CA" "ca.crt" "CERTIFICATE" "tls.crt" "KEY" "tls.key" }}
       {{- $env = append $env (dict "name" (print "DATANODE_TLS_" $name) "value" (print "/etc/metasrv-admin-tls/" $file)) }}
     {{- end }}

@@ -46,6 +46,8 @@
   {{- if .Values.tls.enabled }}
     {{- include "metasrv.patch" (list $ $set "tls-datanode/datanode.yaml") }}
     {{- if .Values.tls.byAddress }}{{ include "metasrv.patch" (list $ $set "tls-by-address/datanode.yaml") }}{{ end }}
+  {{- else }}
+    {{- include "metasrv.patch" (list $ $set "plaintext/datanode.yaml") }}
   {{- end }}
   {{- with .Values.datanodes.maxRegions }}
     {{- $container := first $set.spec.template.spec.containers }}

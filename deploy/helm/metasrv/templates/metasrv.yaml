@@ -1,3 +1,4 @@
+{{- include "metasrv.checkTls" . }}
 {{- $objects := dict }}
 {{- include "metasrv.read" (list $ $objects "base/metasrv/*.yaml") }}
 {{- $set := get $objects "StatefulSet/metasrv" }}
@@ -9,9 +10,11 @@
 
 {{- $file := dict "metasrv.toml" (.Files.Get "kubernetes/base/metasrv/metasrv.toml") }}
 {{- $_ := include "metasrv.configMap" (list $objects "metasrv-config" $file) | set (first $pod.volumes).configMap "name" }}
+{{- if not .Values.tls.enabled }}{{ include "metasrv.patch" (list $ $set "plaintext/metasrv.yaml") }}{{ end }}
 {{- /* The reference datanodes fence, so an installation with them starts in fencing mode. */}}
 {{- $settings := ternary (dict "initial-fencing" "on") dict .Values.datanodes.enabled }}
 {{- range $name, $value := .Values.settings }}{{ $_ := set $settings $name $value }}{{ end }}
+{{- if not .Values.tls.enabled }}{{ $_ := unset $settings "allow-plaintext" }}{{ end }}
 {{- range $name, $value := $settings }}
   {{- $variable := dict "name" (print "METASRV_" (upper $name | replace "-" "_")) "value" (kindIs "string" $value | ternary $value (toJson $value)) }}
   {{- $_ := append $container.env $variable | set $container "env" }}
@@ -34,10 +37,19 @@
 
 {{- if .Values.tls.enabled }}
   {{- include "metasrv.patch" (list $ $set "tls/metasrv.yaml") }}
-  {{- if contains "https://" $endpoints }}{{ include "metasrv.patch" (list $ $set "tls-etcd/metasrv.yaml") }}{{ end }}
   {{- if .Values.tls.byAddress }}{{ include "metasrv.patch" (list $ $set "tls-by-address/metasrv.yaml") }}{{ end }}
-{{- else if or .Values.tls.issuer (contains "https://" $endpoints) }}
-  {{- fail "tls.issuer and an etcd with https:// need certificates: add --set tls.enabled=true" }}
+{{- end }}
+{{- if contains "https://" $endpoints }}
+  {{- $secret := "etcd-tls" }}
+  {{- if .Values.etcd.endpoints }}
+    {{- $secret = .Values.etcd.clientSecret | default "metasrv-tls" }}
+    {{- if not (and .Values.tls.enabled (eq $secret "metasrv-tls")) }}
+      {{- $cure := "It needs the ca.crt of your etcd, and a client's tls.crt and tls.key. To present the replicas' own certificate, add --set etcd.clientSecret=metasrv-tls" }}
+      {{- include "metasrv.requireSecret" (list $ $secret (list "ca.crt" "tls.crt" "tls.key") $cure) }}
+    {{- end }}
+  {{- end }}
+  {{- include "metasrv.patch" (list $ $set "tls-etcd-client/metasrv.yaml") }}
+  {{- $_ := set (first $pod.volumes).secret "secretName" $secret }}
 {{- end }}
 {{- include "metasrv.pod" (list $ $pod dict) }}
 {{- include "metasrv.print" (list $ $objects) }}

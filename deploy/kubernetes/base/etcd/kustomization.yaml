@@ -1,4 +1,4 @@
-# A three-member etcd for trials. It has no backups and no encryption.
+# A three-member etcd for trials. It has no backups. `components/tls-etcd` and `components/tls-etcd-peers` add TLS.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

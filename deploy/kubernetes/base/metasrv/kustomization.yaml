@@ -1,4 +1,5 @@
-# Three metasrv replicas. Each overlay must provide a ConfigMap `metasrv-etcd` with etcd's endpoints.
+# Three metasrv replicas. Each overlay must provide a ConfigMap `metasrv-etcd` with etcd's endpoints, and list
+# `components/tls` or `components/plaintext`. With neither, the replicas refuse to start.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

@@ -1,5 +1,5 @@
 # Admits other replicas, datanodes, Prometheus, and pods in any namespace that have the client label. The kubelet's probes come from
-# the node, so this policy does not apply to them.
+# the node, so this policy does not apply to them. Any pod can give itself a label, so only TLS authenticates a client.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

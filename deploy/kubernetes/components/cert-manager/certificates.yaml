@@ -1,5 +1,4 @@
-# The replicas' certificate, used as both server and client. It names the Services and each pod. If etcd requires authentication, the
-# common name is the etcd user. See docs/deploy/etcd.md.
+# The replicas' certificate, used as both server and client. It names the Services and each pod.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
@@ -37,7 +36,7 @@ spec:
   usages: [digital signature, client auth]
   uris: ["spiffe://metasrv.example/metasrv/admin"]
 ---
-# The certificate for Prometheus. It has no identity URI, because reading metrics needs none.
+# The certificate for Prometheus, which may inspect the cluster but not its data.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
@@ -49,4 +48,4 @@ spec:
   renewBefore: 720h
   privateKey: {algorithm: ECDSA, size: 256}
   usages: [digital signature, client auth]
-  commonName: metasrv-scrape
+  uris: ["spiffe://metasrv.example/metasrv/viewer"]

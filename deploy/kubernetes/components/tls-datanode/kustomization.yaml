@@ -1,10 +1,16 @@
-# TLS for the reference datanodes, both to metasrv and on their own port. Add it to `dev` together with `components/tls`.
+# TLS for the reference datanodes, both to metasrv and on their own port. Use it together with `components/tls`.
 #
-# Each datanode needs a certificate for its id. The Secret `datanode-tls` holds all of them (ca.crt, 1.crt, 1.key, 2.crt, …), so every
-# pod can read the other pods' keys. Use this only for trials. In production, give each pod only its own key, for example with
-# cert-manager's CSI driver.
+# The Secret `datanode-tls` holds a certificate for each id (ca.crt, 1.crt, 1.key, 2.crt, …). A container gets only its own files.
+# Kubernetes does not update such mounts, so restart the datanodes after you change the Secret.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
   - path: datanode.yaml
     target: {kind: StatefulSet, name: datanode}
+  # Undoes `components/plaintext`.
+  - target: {kind: StatefulSet, name: datanode}
+    patch: |
+      apiVersion: apps/v1
+      kind: StatefulSet
+      metadata: {name: datanode}
+      spec: {template: {spec: {containers: [{name: datanode, env: [{name: DATANODE_ALLOW_PLAINTEXT, $patch: delete}]}]}}}

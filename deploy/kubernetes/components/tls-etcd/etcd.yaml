@@ -15,3 +15,8 @@
 - {op: add, path: /spec/template/spec/containers/0/volumeMounts/-, value: {name: tls, mountPath: /etc/etcd-tls, readOnly: true}}
 # Only root and the pod's fsGroup can read the keys.
 - {op: add, path: /spec/template/spec/volumes, value: [{name: tls, secret: {secretName: etcd-tls, defaultMode: 0440}}]}
+# For etcdctl in the pod: kubectl exec etcd-0 -- etcdctl member list
+- {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: ETCDCTL_ENDPOINTS, value: "https://localhost:2379"}}
+- {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: ETCDCTL_CACERT, value: /etc/etcd-tls/ca.crt}}
+- {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: ETCDCTL_CERT, value: /etc/etcd-tls/tls.crt}}
+- {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: ETCDCTL_KEY, value: /etc/etcd-tls/tls.key}}

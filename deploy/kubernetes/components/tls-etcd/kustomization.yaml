@@ -1,15 +1,16 @@
-# Mutual TLS between the replicas and etcd. Add it to `dev` together with `components/tls`, whose certificate the replicas present.
-# If you run your own etcd, use only the patch metasrv.yaml, and write `endpoints` with https://.
-#
-# etcd's certificate is in the Secret `etcd-tls` (ca.crt, tls.crt, tls.key). Traffic between etcd members is not encrypted, but the
-# NetworkPolicy admits only members to that port.
+# Mutual TLS between the replicas and the included etcd. Both use the Secret `etcd-tls` (ca.crt, tls.crt, tls.key). It has a CA of its
+# own, so that no client of metasrv can connect to etcd.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
+components:
+  - ../tls-etcd-client
 patches:
-  - path: metasrv.yaml
-    target: {kind: StatefulSet, name: metasrv}
   - path: etcd.yaml
     target: {kind: StatefulSet, name: etcd}
+  - target: {kind: StatefulSet, name: metasrv}
+    patch: |
+      - {op: test, path: /spec/template/spec/volumes/0/name, value: etcd-tls}
+      - {op: replace, path: /spec/template/spec/volumes/0/secret/secretName, value: etcd-tls}
 configMapGenerator:
   - name: metasrv-etcd
     behavior: merge

@@ -1,5 +1,5 @@
 # Add this to `observe` if the replicas use `components/tls`. It needs the Secret `metasrv-scrape-tls` (ca.crt, tls.crt, tls.key) in this
-# namespace. Any certificate from the replicas' CA works, even without an identity URI.
+# namespace, with a viewer's certificate.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

@@ -1,7 +1,4 @@
-# `dev` with mutual TLS on all connections, except those between etcd members.
-#
-#   deploy/kubernetes/dev-secrets.sh | kubectl apply -f -      # once: creates a CA and the certificates
-#   kubectl apply -k deploy/kubernetes/overlays/dev-tls
+# `dev` with mutual TLS on all connections. Create the Secrets first. See docs/deploy/containers.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
@@ -9,5 +6,6 @@ resources:
 components:
   - ../../components/tls
   - ../../components/tls-etcd
+  - ../../components/tls-etcd-peers
   - ../../components/tls-datanode
   - ../../components/tls-by-address

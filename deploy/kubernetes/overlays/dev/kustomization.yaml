@@ -1,4 +1,4 @@
-# A trial cluster in one namespace: 3 metasrv replicas, 3 etcd members and 3 reference datanodes.
+# A trial cluster without TLS, in one namespace: 3 metasrv replicas, 3 etcd members and 3 reference datanodes.
 #
 #   kubectl apply -k deploy/kubernetes/overlays/dev
 apiVersion: kustomize.config.k8s.io/v1beta1
@@ -12,6 +12,8 @@ configMapGenerator:
   - name: metasrv-etcd
     literals:
       - endpoints=http://etcd-0:2379,http://etcd-1:2379,http://etcd-2:2379
+components:
+  - ../../components/plaintext
 patches:
   # The reference datanodes' storage rejects stale writers, so fencing mode is safe. This applies only to a new installation.
   - target: {kind: StatefulSet, name: metasrv}

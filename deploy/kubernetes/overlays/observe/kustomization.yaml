@@ -1,4 +1,5 @@
-# A ServiceMonitor, alert rules and a dashboard for the Prometheus operator. Apply this in addition to `dev` or `production`.
+# A ServiceMonitor, alert rules and a dashboard for the Prometheus operator. Apply this in addition to `dev` or `s3`.
+# With TLS, as in `production`, apply `observe-tls` instead.
 #
 #   kubectl apply -k deploy/kubernetes/overlays/observe
 #

@@ -1,0 +1,1 @@
+- {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: DATANODE_ALLOW_PLAINTEXT, value: "true"}}

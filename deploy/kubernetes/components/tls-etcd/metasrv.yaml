@@ -1,3 +1,0 @@
-- {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: METASRV_ETCD_TLS_CA, value: /etc/metasrv-tls/ca.crt}}
-- {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: METASRV_ETCD_TLS_CERTIFICATE, value: /etc/metasrv-tls/tls.crt}}
-- {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: METASRV_ETCD_TLS_KEY, value: /etc/metasrv-tls/tls.key}}
