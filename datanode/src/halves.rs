@@ -29,7 +29,8 @@ impl Halves {
     /// The keys may come in any order, and may be a sample. Keys outside `range` are ignored.
     pub fn from_sizes<'a>(range: &KeyRange, sizes: impl IntoIterator<Item = (&'a [u8], u64)>) -> Halves {
         let places = sizes.into_iter().map(|(key, bytes)| (range.place(key), bytes));
-        Halves::from_places(places.filter(|(place, _)| range.has(place)).collect(), 0)
+        let separate = |_: &[u8], upper: &[u8]| Some(truncate_to_bound(upper).to_vec());
+        Halves::from_places(places.filter(|(place, _)| range.has(place)).collect(), 0, separate)
     }
 
     /// The former name of [`Self::from_sizes`], kept for programs written against a released version.
@@ -46,7 +47,12 @@ impl Halves {
 
     /// Finds the best split key among weighted places, which are keys or, in a hash keyspace, their hashes.
     /// `unplaced` is weight with unknown keys: it lowers each key's share, but does not move the split key.
-    pub(crate) fn from_places(mut places: Vec<(Cow<'_, [u8]>, u64)>, unplaced: u64) -> Halves {
+    /// `separate` returns the split key between two neighbours, if they may be separated.
+    pub(crate) fn from_places(
+        mut places: Vec<(Cow<'_, [u8]>, u64)>,
+        unplaced: u64,
+        separate: impl Fn(&[u8], &[u8]) -> Option<Vec<u8>>,
+    ) -> Halves {
         places.sort_unstable();
         let weigh =
             |run: &[(Cow<'_, [u8]>, u64)]| run.iter().map(|(_, weight)| u128::from(*weight)).sum::<u128>();
@@ -54,17 +60,22 @@ impl Halves {
         let total = placed + u128::from(unplaced);
         let heaviest_key = places.chunk_by(|a, b| a.0 == b.0).map(weigh).max().unwrap_or(0);
         let (mut below, mut heaviest_run) = (0_u128, 0_u128);
-        let mut best: Option<(&[u8], u128)> = None;
+        let (mut best, mut previous) = (None::<(Vec<u8>, u128)>, None::<&(Cow<'_, [u8]>, u64)>);
         let imbalance = |below: u128| (below * 2).abs_diff(placed);
         for run in places.chunk_by(|a, b| truncate_to_bound(&a.0) == truncate_to_bound(&b.0)) {
-            if below > 0 && best.is_none_or(|(_, known)| imbalance(below) < imbalance(known)) {
-                best = run.first().map(|(place, _)| (truncate_to_bound(place), below));
+            if below > 0
+                && best.as_ref().is_none_or(|(_, known)| imbalance(below) < imbalance(*known))
+                && let Some(((lower, _), (upper, _))) = previous.zip(run.first())
+                && let Some(bound) = separate(lower, upper)
+            {
+                best = Some((bound, below));
             }
+            previous = run.last();
             heaviest_run = heaviest_run.max(weigh(run));
             below += weigh(run);
         }
         Halves {
-            bound: best.map(|(bound, below)| (bound.to_vec(), percent(below, placed))),
+            bound: best.map(|(bound, below)| (bound, percent(below, placed))),
             heaviest_key_percent: percent(heaviest_key, total),
             heaviest_prefix_percent: percent(heaviest_run, total),
         }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+pub use crate::lease::key_samples::Sampling;
 pub use crate::mutex::lock;
 use crate::shard::Error;
 pub use crate::shard::error::{RETRY, has_outcome, record_outcome};
@@ -18,8 +19,7 @@ pub use crate::shard::metrics::{Metrics, Operation};
 pub use crate::shard::node::ADMIT_WAIT;
 pub use crate::supervisor::{FINAL_CERTIFY_TIMEOUT, StopSignals, exit_certificate};
 use crate::{
-    HeartbeatTask, NotAdmitted, NotMoved, RegionAliveKeeper, RegionId, RegionLeaseHandle, RequestKind,
-    WriteGuard,
+    HeartbeatTask, NotAdmitted, NotMoved, RegionAliveKeeper, RegionId, RegionLeaseHandle, WriteGuard,
 };
 
 /// The wrapper for the bodies that a proxy passes on.
@@ -52,14 +52,23 @@ pub fn find_region(keeper: &RegionAliveKeeper, key: &[u8]) -> Option<RegionId> {
     keeper.open_regions().find(key)
 }
 
-/// Like [`RegionAliveKeeper::admit`] with [`ADMIT_WAIT`], and samples the key as a request of this kind.
+/// Like [`RegionAliveKeeper::admit`] with [`ADMIT_WAIT`], and samples the key in the given way.
 pub async fn admit(
     keeper: &RegionAliveKeeper,
-    kind: RequestKind,
+    sampling: Sampling,
     region: RegionId,
     key: &[u8],
 ) -> Result<WriteGuard, NotAdmitted> {
-    keeper.admit_as(kind, region, key, ADMIT_WAIT).await
+    keeper.admit_as(sampling, region, key, ADMIT_WAIT).await
+}
+
+/// Samples a key without a request, if the region is open and has the key.
+pub fn sample(keeper: &RegionAliveKeeper, sampling: Sampling, region: RegionId, key: &[u8]) {
+    if let Some(open) = keeper.region(region)
+        && let Some(range) = open.range().filter(|range| range.has_key(key))
+    {
+        open.samples().record(sampling, &range, key);
+    }
 }
 
 /// Returns whether writes to a region were stopped under its current epoch.

@@ -7,7 +7,7 @@ pub(crate) mod calls;
 pub(crate) mod common_lease;
 pub(crate) mod followers;
 pub(crate) mod key_admission;
-mod key_samples;
+pub(crate) mod key_samples;
 mod load_window;
 mod open_regions;
 mod range_index;

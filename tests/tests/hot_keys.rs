@@ -61,8 +61,8 @@ async fn wait_for_text(cluster: &Cluster, line: &str, parts: &[&str]) {
     .await;
 }
 
-/// Goal: one command names the hottest key, and so do the advice and an event, until its load stops. Method:
-/// one key of a hash keyspace is only read, and nobody requests a split.
+/// Goal: one command names the hottest key, and so does the advice, until its load stops. An event reports it.
+/// Method: one key of a hash keyspace is only read, and nobody requests a split.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_that_is_only_read_is_named_until_its_load_stops() {
     let cluster = start(2).await;
@@ -89,7 +89,7 @@ async fn a_key_that_is_only_read_is_named_until_its_load_stops() {
         })
         .await;
         wait_for_text(&cluster, "keyspace advise orders", &["The hottest key is 'new york'"]).await;
-        wait_for_text(&cluster, "events -o json", &["region_hot_key", "key 'new york' has"]).await;
+        wait_for_text(&cluster, "events -o json", &["region_hot_key", "one key has"]).await;
 
         let overview = client.overview();
         let request = |keyspace: &str, limit| ListHotRegionsRequest {

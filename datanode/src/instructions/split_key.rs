@@ -25,7 +25,11 @@ pub(crate) fn find_hot_key(keeper: &RegionAliveKeeper, region: RegionId) -> Regi
     let now_ms = keeper.duration_since_epoch_ms();
     let hot_key =
         keeper.region(region).and_then(|open| open.samples().hottest_key(&*open.range()?, Some(now_ms)));
-    RegionOutcome { region_id: region.0, hot_key, ..RegionOutcome::default() }
+    RegionOutcome { hot_key, ..empty_outcome(region) }
+}
+
+fn empty_outcome(region: RegionId) -> RegionOutcome {
+    RegionOutcome { region_id: region.0, hides_secret_keys: true, ..RegionOutcome::default() }
 }
 
 /// Answers metasrv's `FindBound` instruction for a region, by its size or by its load.
@@ -35,7 +39,7 @@ pub(crate) async fn find_bound(
     region: RegionId,
     by_bytes: bool,
 ) -> RegionOutcome {
-    let outcome = RegionOutcome { region_id: region.0, ..RegionOutcome::default() };
+    let outcome = empty_outcome(region);
     let Some((open, range)) = keeper.region(region).and_then(|open| Some((open.clone(), open.range()?)))
     else {
         return RegionOutcome {
@@ -46,15 +50,20 @@ pub(crate) async fn find_bound(
     // A split by size ignores the samples, because recent requests do not show where the data is.
     if !by_bytes && let Some(load) = open.samples().halves(&range) {
         if load.heaviest_key_percent > MAX_KEY_PERCENT {
-            // The samples for a split key may be older than those for the hottest key, and show another key.
-            let hot_key = open.samples().hottest_key(&range, None).filter(|key| key.percent > 50);
-            return RegionOutcome { percent: load.heaviest_key_percent, hot_key, ..outcome };
+            return RegionOutcome { percent: load.heaviest_key_percent, ..outcome };
         }
         if let Some(error) = load.unsplittable_reason(region, "load") {
             return RegionOutcome { error, ..outcome };
         }
         if let Some((bound, percent)) = load.bound {
             return RegionOutcome { bound, percent, ..outcome };
+        }
+        if open.samples().has_secret_places(&range) {
+            let error = format!(
+                "each split key for region {region} would reveal most of a key from a header or a query. Choose a split \
+                 key with --at, or use a hash keyspace"
+            );
+            return RegionOutcome { error, ..outcome };
         }
     }
     match find_size_bound(server, region, &range, by_bytes).await {
@@ -129,6 +138,8 @@ mod tests {
     use crate::abilities::{Abilities, RegionSizes};
     use crate::clock::ManualClock;
     use crate::halves::Halves;
+    use crate::lease::key_samples::Sampling;
+    use crate::lease::requests::RequestKind;
     use crate::region_server::{OpenOptions, RegionError, RegionRole, RegionServerEvent, RegionStat};
 
     const REGION: RegionId = RegionId(1);
@@ -191,7 +202,7 @@ mod tests {
         }
 
         fn write(&self, key: &[u8]) {
-            self.keeper.region(REGION).unwrap().samples().record_write(&self.range, key);
+            self.keeper.region(REGION).unwrap().samples().record(RequestKind::Write.into(), &self.range, key);
         }
 
         fn read(&self, key: &[u8]) {
@@ -283,7 +294,6 @@ mod tests {
         (0..1_500).for_each(|_| datanode.write(b"c"));
         let outcome = datanode.find(false).await;
         assert_eq!((outcome.bound, outcome.percent), (Vec::new(), 100));
-        assert_eq!(outcome.hot_key.unwrap().key, b"c");
         assert_eq!(find_hot_key(&datanode.keeper, REGION).hot_key.unwrap().key, b"c");
         // Simulates a client that cycles through 64 keys, the size of one sampling block.
         (0..4_200).for_each(|number| datanode.write(&padded(key(number % 64))));
@@ -295,6 +305,38 @@ mod tests {
         let samples = datanode.keeper.region(REGION).unwrap();
         let after_split = KeyRange { start: b"z".to_vec(), ..whole(false) };
         assert_eq!(samples.samples().halves(&after_split), None);
+    }
+
+    /// Returns the reply for a split by load, after the same number of reads of each key.
+    async fn split_between(keys: [&str; 2], hashed: bool, is_secret: bool) -> RegionOutcome {
+        let datanode = Datanode::new(whole(hashed), Embedder::default());
+        let sampling = Sampling { kind: RequestKind::Read, digest: is_secret.then_some(|_| String::new()) };
+        let open = datanode.keeper.region(REGION).unwrap();
+        for key in keys {
+            (0..2_000).for_each(|_| open.samples().record(sampling, &datanode.range, key.as_bytes()));
+        }
+        datanode.find(false).await
+    }
+
+    #[tokio::test]
+    async fn a_bound_has_no_more_of_a_key_than_it_needs_and_at_most_half_of_a_secret() {
+        for (keys, bound, may_be_of_secrets) in [
+            (["alpha-secret", "omega-secret"], "o", true),
+            (["sk_1abcd", "sk_2abcd"], "sk_2", true),
+            (["sk_1abc", "sk_2abcd"], "sk_2", false),
+            (["secret", "secret-and-much-more"], "secret-", false),
+            (["secret-1", "secret-2"], "secret-2", false),
+        ] {
+            assert_eq!(split_between(keys, false, false).await.bound, bound.as_bytes());
+            let outcome = split_between(keys, false, true).await;
+            assert_eq!(outcome.bound, if may_be_of_secrets { bound.as_bytes() } else { b"" }, "{keys:?}");
+            assert_eq!(outcome.error.contains("--at"), !may_be_of_secrets, "{outcome:?}");
+
+            // The whole hash of a short key would give the key away.
+            let left = KeyRange { end: split_between(keys, true, true).await.bound, ..whole(true) };
+            assert_eq!(keys.iter().filter(|key| left.has_key(key.as_bytes())).count(), 1, "{keys:?}");
+            assert!(keys.iter().all(|key| *left.place(key.as_bytes()) != *left.end), "{keys:?}");
+        }
     }
 
     #[test]

@@ -1,17 +1,22 @@
 //! Checks keys against a region's range, and samples them so that a busy region can be split where its load is,
 //! and its hottest key can be named.
+//!
+//! metasrv stores split keys, and shows hot keys to operators. A split key is therefore only as long as it must be, and a
+//! secret key is named by its digest.
 
 mod recent;
 
 use std::borrow::Cow;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use metasrv_core::guard::Rule;
 use metasrv_core::guard::switch::holds;
+use metasrv_core::keyspace::HASH_BYTES;
 use metasrv_proto::admin::{KeyRange, SampledKey};
 
 use crate::halves::Halves;
+use crate::lease::requests::RequestKind;
 use crate::mutex::lock;
 use recent::RecentRequests;
 
@@ -27,12 +32,32 @@ const MIN_SAMPLES: usize = 16;
 /// Half-life of the weight of reported read and write units, in milliseconds.
 const HALF_LIFE_MS: u64 = 10_000;
 
+/// Returns the text that stands for a secret key.
+pub type KeyDigest = fn(&[u8]) -> String;
+
+/// The way in which a request's key is sampled.
+#[derive(Clone, Copy, Debug)]
+pub struct Sampling {
+    /// Whether the request counts as a read or as a write.
+    pub kind: RequestKind,
+    /// Set if the key may be a secret.
+    pub digest: Option<KeyDigest>,
+}
+
+impl From<RequestKind> for Sampling {
+    fn from(kind: RequestKind) -> Sampling {
+        Sampling { kind, digest: None }
+    }
+}
+
 /// The sampled keys of one region.
 #[derive(Default, Debug)]
 pub(crate) struct KeySamples {
     reads: Sampler,
     writes: Sampler,
     units: Mutex<CapacityUnits>,
+    /// Whether any request has had a secret key.
+    has_secrets: AtomicBool,
 }
 
 /// Recent read and write units. Only their ratio is used.
@@ -54,14 +79,14 @@ struct Sampler {
 }
 
 impl Sampler {
-    fn record(&self, range: &KeyRange, key: Option<&[u8]>) {
+    fn record(&self, range: &KeyRange, key: Option<&[u8]>, digest: Option<KeyDigest>) {
         let number = self.requests.fetch_add(1, Ordering::Relaxed);
         let block = number / REQUESTS_PER_SAMPLE;
         // The offset varies from block to block. A fixed one would always hit the same key of a client that cycles through its keys.
         let is_sampled = number % REQUESTS_PER_SAMPLE
             == block.wrapping_mul(0x9E37_79B9) >> (u32::BITS - REQUESTS_PER_SAMPLE.ilog2());
         if is_sampled || self.recent.wants(number) {
-            self.recent.record(key);
+            self.recent.record(key, digest);
         }
         if !is_sampled {
             return;
@@ -82,14 +107,22 @@ impl Sampler {
 }
 
 impl KeySamples {
-    /// Records a write.
-    pub(crate) fn record_write(&self, range: &KeyRange, key: &[u8]) {
-        self.writes.record(range, Some(key));
+    /// Records a request for one key.
+    pub(crate) fn record(&self, Sampling { kind, digest }: Sampling, range: &KeyRange, key: &[u8]) {
+        // The lock of the samples publishes the flag together with the first secret.
+        if digest.is_some() {
+            self.has_secrets.store(true, Ordering::Relaxed);
+        }
+        let sampler = match kind {
+            RequestKind::Read => &self.reads,
+            RequestKind::Write => &self.writes,
+        };
+        sampler.record(range, Some(key), digest);
     }
 
-    /// Records a read. A scan has no key.
+    /// Records a read whose key is no secret. A scan has no key.
     pub(crate) fn record_read(&self, range: &KeyRange, key: Option<&[u8]>) {
-        self.reads.record(range, key);
+        self.reads.record(range, key, None);
     }
 
     /// Adds the units of one heartbeat, at `now_ms` after the keeper started.
@@ -110,6 +143,24 @@ impl KeySamples {
     /// region has none.
     pub(crate) fn hottest_key(&self, range: &KeyRange, now_ms: Option<u64>) -> Option<SampledKey> {
         recent::hottest_key([&self.reads.recent, &self.writes.recent], range, now_ms)
+    }
+
+    /// Returns whether a split key of this range would be a part of a secret key.
+    pub(crate) fn has_secret_places(&self, range: &KeyRange) -> bool {
+        !range.hashed && self.has_secrets.load(Ordering::Relaxed)
+    }
+
+    /// Returns the shortest split key between two places. Returns `None` if it would reveal over half of a secret key.
+    fn separate(&self, range: &KeyRange, lower: &[u8], upper: &[u8]) -> Option<Vec<u8>> {
+        let length = lower.iter().zip(upper).take_while(|(a, b)| a == b).count() + 1;
+        if self.has_secret_places(range) && 2 * length > lower.len().min(upper.len()) {
+            return None;
+        }
+        let mut bound = upper.get(..length)?.to_vec();
+        if range.hashed {
+            bound.resize(HASH_BYTES, 0);
+        }
+        Some(bound)
     }
 
     /// Returns the split key that halves the sampled load, or `None` if most of the load has unknown keys.
@@ -137,7 +188,8 @@ impl KeySamples {
                 places.extend(sample.map(|place| (Cow::Owned(place), each)));
             }
         }
-        (placed > unplaced).then(|| Halves::from_places(places, unplaced))
+        let separate = |lower: &[u8], upper: &[u8]| self.separate(range, lower, upper);
+        (placed > unplaced).then(|| Halves::from_places(places, unplaced, separate))
     }
 }
 

@@ -13,9 +13,8 @@ use metasrv_core::time::{BootTime, Clock};
 use metasrv_proto::admin::KeyRange;
 
 use crate::lease::common_lease::CommonLease;
-use crate::lease::key_samples::{KeySamples, is_admitted};
+use crate::lease::key_samples::{KeySamples, Sampling, is_admitted};
 use crate::lease::read_guard::{EpochQueries, ReadGuard};
-use crate::lease::requests::RequestKind;
 use crate::lease::write_guard::{InFlightWrites, NotWritable, WriteGuard};
 use crate::region_server::{OpenAs, OpenOptions, RegionRole, RegionServer};
 
@@ -188,7 +187,11 @@ impl RegionLeaseHandle {
     }
 
     /// Returns a guard for writing `key`, or `None` if the key is outside the region's current range.
-    pub(crate) fn admit(&self, kind: RequestKind, key: &[u8]) -> Result<Option<WriteGuard>, NotWritable> {
+    pub(crate) fn admit(
+        &self,
+        sampling: impl Into<Sampling>,
+        key: &[u8],
+    ) -> Result<Option<WriteGuard>, NotWritable> {
         // Check the key and create the guard under one lock, so that the range belongs to the guard's epoch.
         let state = self.lock_state();
         if !is_admitted(state.range.as_deref(), key) {
@@ -196,10 +199,7 @@ impl RegionLeaseHandle {
         }
         let guard = self.issue_guard(&state)?;
         if let Some(range) = &state.range {
-            match kind {
-                RequestKind::Read => self.samples.record_read(range, Some(key)),
-                RequestKind::Write => self.samples.record_write(range, key),
-            }
+            self.samples.record(sampling.into(), range, key);
         }
         Ok(Some(guard))
     }

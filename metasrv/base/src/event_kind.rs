@@ -60,8 +60,8 @@ event_kinds! {
     /// After a restore from a snapshot, the leader keeps a region from accepting writes until an operator
     /// intervenes. The condition `restore_held` describes the fix.
     RegionHeld = "region_held";
-    /// One key causes over 90% of the load of a busy region. The event names the key, and repeats at most
-    /// every 30 minutes.
+    /// One key causes over 90% of the load of a busy region. The event repeats at most every 30 minutes. It
+    /// does not name the key, which `metactl top` shows while the load lasts.
     RegionHotKey = "region_hot_key";
     /// A region failed over to another datanode. Its previous datanode was considered dead, could not serve
     /// the region, or was impaired (see `node_impaired`).

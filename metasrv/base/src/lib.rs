@@ -19,4 +19,5 @@ pub mod limits;
 pub mod logging;
 pub mod metrics;
 pub mod peer;
+pub mod redact;
 pub mod wire;

@@ -28,7 +28,7 @@ pub struct HotRegionRow {
     /// The region's writes per second. Null if unknown.
     writes_per_second: Option<u64>,
     /// The region's most requested key. Null if no key gets a large share of the requests, or if the datanode
-    /// has reported none.
+    /// has reported none. A sidecar's key from a header or a query is `sha256:` and its digest.
     hot_key: Option<String>,
     /// The share of the region's reads and writes that go to `hot_key`. Null if `hot_key` is null.
     hot_key_percent: Option<u32>,
@@ -101,7 +101,8 @@ impl From<HotRegion> for HotRegionRow {
 #[derive(Serialize, Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct HotKey {
-    /// The key, as text or as `0x` and hexadecimal digits.
+    /// The key, as text or as `0x` and hexadecimal digits. A sidecar's key from a header or a query is `sha256:` and its
+    /// digest.
     pub key: String,
     /// Whether `key` is only the beginning of a longer key.
     pub truncated: bool,

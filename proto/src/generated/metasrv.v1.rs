@@ -725,11 +725,15 @@ pub struct RegionOutcome {
     /// For `UseCatalog`: the entries of the catalog.
     #[prost(string, repeated, tag = "13")]
     pub catalog: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// For `FindBound`: whether `bound` and `hot_key` reveal no key that the datanode must keep secret. metasrv takes
+    /// no key from a sidecar that does not set this.
+    #[prost(bool, tag = "14")]
+    pub hides_secret_keys: bool,
 }
 /// A key that a datanode found among its samples of a region's requests.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SampledKey {
-    /// The key itself, also in a hash keyspace.
+    /// The key itself, also in a hash keyspace. For a secret key of a sidecar, `sha256:` and the key's digest.
     #[prost(bytes = "vec", tag = "1")]
     pub key: ::prost::alloc::vec::Vec<u8>,
     /// The key's share of the region's recent reads and writes.

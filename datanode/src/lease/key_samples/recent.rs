@@ -14,7 +14,7 @@ use metasrv_core::keyspace::BOUND_BYTES;
 use metasrv_proto::admin::{KeyRange, SampledKey};
 use metasrv_proto::key::place;
 
-use super::lock;
+use super::{KeyDigest, lock};
 use crate::halves::truncate_to_bound;
 
 /// Number of samples kept. A share is then accurate to about four percentage points.
@@ -76,6 +76,8 @@ struct Candidate {
     /// The first [`BOUND_BYTES`] bytes of the key, which decide its range.
     key: Box<[u8]>,
     is_truncated: bool,
+    /// The text that is reported in place of a secret key.
+    digest: Option<Box<str>>,
 }
 
 impl RecentState {
@@ -92,7 +94,7 @@ impl RecentRequests {
     }
 
     /// Records a sampled request. A scan has no key.
-    pub(super) fn record(&self, key: Option<&[u8]>) {
+    pub(super) fn record(&self, key: Option<&[u8]>, digest: Option<KeyDigest>) {
         let hash = key.and_then(|key| <[u8; 8]>::try_from(&*place(key, true)).ok()).unwrap_or(NO_KEY);
         let mut state = lock(&self.state);
         if state.samples.len() == MAX_SAMPLES {
@@ -108,7 +110,12 @@ impl RecentRequests {
             && known.is_none_or(|known| known != hash && state.hits(hash) > state.hits(known))
         {
             let (is_truncated, key) = (key.len() > BOUND_BYTES, truncate_to_bound(key).into());
-            state.most_frequent = Some(Candidate { hash, key, is_truncated });
+            state.most_frequent = Some(Candidate { hash, key, is_truncated, digest: None });
+        }
+        if let Some((key, digest)) = key.zip(digest)
+            && let Some(known) = state.most_frequent.as_mut().filter(|known| known.hash == hash)
+        {
+            known.digest.get_or_insert_with(|| digest(key).into());
         }
     }
 
@@ -152,22 +159,25 @@ pub(super) fn hottest_key(
     };
     let candidates = sides.iter().filter_map(|side| side.most_frequent.as_ref());
     let (percent, hottest) = candidates
+        .clone()
         // A split may have given the key to another region.
         .filter(|it| range.has(if range.hashed { &it.hash[..] } else { &it.key[..] }))
         .filter(|it| sides.iter().map(|side| side.hits(it.hash)).sum::<usize>() >= MIN_HITS)
         .map(|it| (percent(it.hash), it))
         .max_by_key(|(percent, _)| *percent)?;
+    let digest = candidates.filter(|it| it.hash == hottest.hash).find_map(|it| it.digest.as_deref());
     (percent >= MIN_PERCENT).then(|| SampledKey {
-        key: hottest.key.to_vec(),
+        key: digest.map_or(&*hottest.key, str::as_bytes).to_vec(),
         percent,
-        truncated: hottest.is_truncated,
+        truncated: hottest.is_truncated && digest.is_none(),
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::KeySamples;
+    use super::super::{KeySamples, Sampling};
     use super::*;
+    use crate::RequestKind::{Read, Write};
 
     fn whole(hashed: bool) -> KeyRange {
         KeyRange { keyspace_id: 1, hashed, ..KeyRange::default() }
@@ -220,7 +230,7 @@ mod tests {
     fn reads_and_writes_count_by_their_units() {
         let samples = KeySamples::default();
         (0..50).for_each(|_| samples.record_read(&whole(false), Some(b"read")));
-        (0..50).for_each(|_| samples.record_write(&whole(false), b"written"));
+        (0..50).for_each(|_| samples.record(Write.into(), &whole(false), b"written"));
         samples.add_units(50, 150, 1_000);
         let found = samples.hottest_key(&whole(false), Some(1_000)).unwrap();
         assert_eq!((found.key, found.percent), (b"written".to_vec(), 75));
@@ -235,6 +245,30 @@ mod tests {
         read(&samples, 0..1, 40, long);
         let expected = SampledKey { key: vec![b'k'; BOUND_BYTES], percent: 50, truncated: true };
         assert_eq!(samples.hottest_key(&whole(true), Some(1_000)), Some(expected));
+    }
+
+    #[test]
+    fn a_key_that_any_request_has_as_a_secret_is_named_by_the_digest_of_all_its_bytes() {
+        let digest: KeyDigest = |key| format!("{} bytes", key.len());
+        let ways = [Read, Write]
+            .into_iter()
+            .flat_map(|kind| [None, Some(digest)].map(|digest| Sampling { kind, digest }));
+        for (first, second) in ways.clone().flat_map(|first| ways.clone().map(move |second| (first, second)))
+        {
+            for (key, hashed) in [(vec![b's'; 9], true), (vec![b's'; 9], false), (vec![b's'; 900], false)] {
+                let (samples, range) = (KeySamples::default(), whole(hashed));
+                samples.record(Sampling { kind: first.kind, digest: Some(digest) }, &range, b"another key");
+                [first, second]
+                    .iter()
+                    .for_each(|way| (0..20).for_each(|_| samples.record(*way, &range, &key)));
+                let found = samples.hottest_key(&range, None).unwrap();
+                let expected = match first.digest.or(second.digest) {
+                    Some(_) => (digest(&key).into_bytes(), false),
+                    None => (truncate_to_bound(&key).to_vec(), key.len() > BOUND_BYTES),
+                };
+                assert_eq!((found.key, found.truncated), expected, "{first:?} {second:?}");
+            }
+        }
     }
 
     #[test]

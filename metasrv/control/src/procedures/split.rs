@@ -4,16 +4,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use metasrv_base::event_kind::EventKind;
 use metasrv_base::format::format_count;
-use metasrv_core::id::{NodeKey, RegionId};
+use metasrv_core::id::NodeKey;
 use metasrv_core::keyspace::{BOUND_BYTES, HASH_BYTES};
 use metasrv_core::procedure::{Kind, ProcedureId};
 use metasrv_core::sharding::SplitKeyResult;
 use metasrv_core::time::BootTime;
-use metasrv_proto::admin::{FindBound, KeyRange, SampledKey, StoredEvent, instruction};
-use metasrv_proto::key_text::format_key;
-use metasrv_settings::shell::quote;
+use metasrv_proto::admin::{FindBound, KeyRange, instruction};
 use metasrv_store::schema::event;
 
 use super::ranges::{check_ready, check_split_key, check_take_over, notify_node};
@@ -169,6 +166,16 @@ async fn query_split_key(
     }
     match outcome {
         Some(outcome) if !outcome.error.is_empty() => Err(ControlError::Refused(outcome.error)),
+        Some(outcome)
+            if !outcome.bound.is_empty()
+                && !piece.range.hashed
+                && leader.nodes().may_reveal_secrets(node, &outcome) =>
+        {
+            Err(ControlError::Refused(format!(
+                "{node:#} is an older sidecar, whose split key for region {region} could be a client's secret. Upgrade \
+                 the sidecar, or choose a split key with --at"
+            )))
+        }
         // Older datanodes may reply with a key where a hash is needed, or with a key that is too long for a
         // bound.
         Some(outcome)
@@ -181,32 +188,11 @@ async fn query_split_key(
             Ok(outcome.bound)
         }
         Some(outcome) => {
-            let event = hot_key_event(node, *region, outcome.percent, outcome.hot_key.as_ref());
+            let event = event::region_hot_key(node, *region, outcome.percent);
             let refusal = ControlError::Refused(format!("cannot split region {region}: {}", event.why));
             leader.writer().record_event(event);
             Err(refusal)
         }
         None => Err(ControlError::Refused(format!("{node:#} returned no split key for region {region}"))),
     }
-}
-
-/// Returns the event for a key that has `percent` of a region's load. Older datanodes do not name the key.
-pub fn hot_key_event(
-    node: &NodeKey,
-    region: RegionId,
-    percent: u32,
-    key: Option<&SampledKey>,
-) -> StoredEvent {
-    let subject = key.map_or_else(|| "one key".to_owned(), |key| format!("key {}", name_key(key)));
-    let why = format!(
-        "{subject} has {percent} % of the region's load. A split cannot spread one key: cache it, or divide it in the application"
-    );
-    StoredEvent { region_id: region.0, ..event::node_event(EventKind::RegionHotKey, node, &why) }
-}
-
-/// Formats a sampled key for a sentence, as one word that a shell passes on unchanged.
-pub fn name_key(sampled: &SampledKey) -> String {
-    let shown = sampled.key.get(..BOUND_BYTES).unwrap_or(&sampled.key);
-    let is_truncated = sampled.truncated || shown.len() < sampled.key.len();
-    format!("{}{}", quote(&format_key(shown)), if is_truncated { " (truncated)" } else { "" })
 }

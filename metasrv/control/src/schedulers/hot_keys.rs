@@ -10,10 +10,12 @@ use metasrv_core::pool::PoolKey;
 use metasrv_core::time::BootTime;
 use metasrv_leader::{ControlError, Leader, Reply, answer};
 use metasrv_proto::admin::{Advice, AdviseResponse, SampledKey};
+use metasrv_proto::key_text::format_key;
+use metasrv_settings::shell::quote;
+use metasrv_store::schema::event;
 
 use crate::context::Context;
 use crate::context::tasks::Tasks;
-use crate::procedures::split::{hot_key_event, name_key};
 
 /// Interval between searches for hot keys. An event needs two searches, so that a short burst causes none.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(3);
@@ -92,7 +94,7 @@ impl HotKeyWatcher {
             let id = (*keyspace, sampled.key.clone());
             if is_repeated && self.reported.len() < MAX_RECENT_EVENTS && !self.reported.contains_key(&id) {
                 self.reported.insert(id, now);
-                leader.writer().record_event(hot_key_event(node, *region, sampled.percent, Some(sampled)));
+                leader.writer().record_event(event::region_hot_key(node, *region, sampled.percent));
             }
         }
         self.candidates = found;
@@ -164,6 +166,11 @@ fn add_hot_key(advice: &mut Vec<Advice>, (keyspace, region, load): (&str, Region
         position,
         Advice { keyspace, action, region_id: region.0, load, why: sentence, ..Advice::default() },
     );
+}
+
+/// Formats a sampled key for a sentence, as one word that a shell passes on unchanged.
+fn name_key(sampled: &SampledKey) -> String {
+    format!("{}{}", quote(&format_key(&sampled.key)), if sampled.truncated { " (truncated)" } else { "" })
 }
 
 #[cfg(test)]

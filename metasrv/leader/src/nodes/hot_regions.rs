@@ -12,7 +12,7 @@ use metasrv_core::health_verdict::Contact;
 use metasrv_core::id::{NodeKey, RegionId, Role};
 use metasrv_core::keyspace::BOUND_BYTES;
 use metasrv_core::time::BootTime;
-use metasrv_proto::admin::{FindBound, Instruction, SampledKey, instruction};
+use metasrv_proto::admin::{FindBound, Instruction, RegionOutcome, SampledKey, instruction};
 use metasrv_proto::meta::mailbox_message::Payload;
 
 use super::NodeTable;
@@ -105,6 +105,12 @@ impl NodeTable {
         join_all(queries).await;
     }
 
+    /// Returns whether the keys in a reply to `FindBound` may be secrets. An older sidecar reports a key from a header or
+    /// a query like any other.
+    pub fn may_reveal_secrets(&self, node: &NodeKey, outcome: &RegionOutcome) -> bool {
+        !outcome.hides_secret_keys && self.nodes.get(node).is_none_or(|entry| entry.is_sidecar(node))
+    }
+
     async fn find_hot_key(
         &self,
         mailbox: &HeartbeatMailbox,
@@ -130,7 +136,8 @@ impl NodeTable {
             cache.record_failure(self.term.now());
             return None;
         };
-        let key = reply.outcomes.into_iter().next().and_then(|outcome| outcome.hot_key).map(clamp_key);
+        let outcome = reply.outcomes.into_iter().next().filter(|it| !self.may_reveal_secrets(node, it));
+        let key = outcome.and_then(|outcome| outcome.hot_key).map(clamp_key);
         cache.record_reply(region, key.clone(), self.term.now());
         key
     }

@@ -14,6 +14,7 @@
 use std::collections::VecDeque;
 
 use metasrv_base::event_kind::EventKind;
+use metasrv_base::redact::hide_hot_keys;
 use metasrv_proto::admin::{Event, EventsRecord, ListEventsRequest, ListEventsResponse, StoredEvent};
 use metasrv_store::schema::keys::Keys;
 use metasrv_store::schema::record;
@@ -231,7 +232,7 @@ fn to_wire_event(id: u64, term: u64, at_ms: u64, event: StoredEvent) -> Event {
         from_node_id,
         epoch,
         procedure_id,
-        why,
+        why: hide_hot_keys(&why).into_owned(),
         cause_id,
         actor,
         actor_verified,

@@ -7,9 +7,13 @@ use std::time::Duration;
 use metasrv_base::actor::Actor;
 use metasrv_base::event_kind::EventKind;
 use metasrv_base::format::{format_count, sharding_mode_name};
+use metasrv_base::redact::hide_hot_keys;
 use metasrv_core::id::{ClusterId, Epoch, NodeKey, RegionId};
-use metasrv_proto::admin::{KeyRange, KeyspaceSettings, StoredEvent};
+use metasrv_proto::admin::{EventsRecord, KeyRange, KeyspaceSettings, StoredEvent};
 use metasrv_proto::key_text::format_bound;
+
+use super::record;
+use crate::store::Record;
 
 /// A change to a route: the region moves to another node, or stays on its node under a higher epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -132,13 +136,29 @@ pub fn region_merged(
     region_event(EventKind::RegionMerged, node, region, epoch, &why)
 }
 
-/// Returns the event for a region that is not split because a single key receives `percent` of its writes.
+/// Returns the event for a region that is not split because a single key has `percent` of its load. It names
+/// no key, because a key may be a secret.
 pub fn region_hot_key(node: &NodeKey, region: RegionId, percent: u32) -> StoredEvent {
     let why = format!(
-        "one key receives {percent} % of the region's load, so a split would not help. Spread that key in the \
-         application"
+        "one key has {percent} % of the region's load. A split cannot spread one key: cache it, or divide it in \
+         the application. To see the key, run `metactl top`"
     );
     StoredEvent { region_id: region.0, ..node_event(EventKind::RegionHotKey, node, &why) }
+}
+
+/// Returns the value of a history entry, without the hot keys that earlier releases have stored in it.
+pub fn without_hot_keys(stored: &Record) -> Vec<u8> {
+    let cleaned = record::decode::<EventsRecord>(stored).ok().and_then(|mut entry| {
+        let mut has_changed = false;
+        for event in &mut entry.events {
+            let why = hide_hot_keys(&event.why).into_owned();
+            has_changed |= why != event.why;
+            event.why = why;
+        }
+        has_changed.then(|| record::encode(&entry))
+    });
+    // Encoding any other entry again would drop the fields of newer versions.
+    cleaned.unwrap_or_else(|| stored.value.clone())
 }
 
 /// Returns `: why`, or nothing if no reason was given.

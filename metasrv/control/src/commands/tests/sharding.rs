@@ -7,8 +7,8 @@ use metasrv_core::grant::Reported;
 use metasrv_core::id::Epoch;
 use metasrv_leader::testing::{Detail, grant, report};
 use metasrv_proto::admin::{
-    Advice, AdviseRequest, AutoSharding, ConfigureKeyspaceRequest, InstructionReply, KeyspaceSettings,
-    MergeRequest, RegionOutcome, SampledKey, SplitRequest,
+    Advice, AdviseRequest, AutoSharding, ConfigureKeyspaceRequest, HookCalls, InstructionReply,
+    KeyspaceSettings, MergeRequest, RegionOutcome, SampledKey, SplitRequest, WriteHealth,
 };
 use metasrv_proto::meta::mailbox_message::Payload;
 use metasrv_proto::meta::{MailboxMessage, NodeInfo, RegionStat};
@@ -532,4 +532,37 @@ async fn queries_for_hot_keys_are_shared_and_limited() {
 
     enable();
     assert_eq!((count_keys().await, stream.len()), (0, 1), "no query follows an unanswered one");
+}
+
+/// An older sidecar reports a key from a header like any other, as a hot key and as a split key.
+#[tokio::test(start_paused = true)]
+async fn no_key_is_taken_from_a_sidecar_that_does_not_hide_secrets() {
+    for (is_sidecar, hides_secret_keys) in [(true, false), (true, true), (false, false)] {
+        let world = World::new(1, 0).await;
+        world.keyspace(None, &[], AutoSharding::Off).await;
+        world.serve(2, [1]).await;
+        world.load(1, &world.regions_of(1), 10);
+        report(&world.leader, 1, Detail::HotKeysWithEmptyCache);
+        let health = WriteHealth { calls: is_sidecar.then(HookCalls::default), ..WriteHealth::default() };
+        let (nodes, process) = (world.leader.nodes(), world.process(1));
+        nodes.record_write_health(&mut world.lock(1), process, Some(&health), world.clock.now());
+        let (mailbox, stream) = (&*MAILBOX.take().unwrap(), &world.streams[0].0);
+        stream.drain().for_each(drop);
+        let reply = async || {
+            let id = stream.recv_async().await.unwrap().mailbox_message.unwrap().id;
+            let (bound, hot_key) = (b"secret".to_vec(), Some(SampledKey::default()));
+            let outcome = RegionOutcome { bound, hot_key, hides_secret_keys, ..RegionOutcome::default() };
+            let payload = Some(Payload::InstructionReply(InstructionReply { outcomes: vec![outcome] }));
+            assert!(
+                mailbox.deliver_reply(&node(1), MailboxMessage { id, payload, ..MailboxMessage::default() })
+            );
+        };
+        let mut regions = nodes.hot_regions(None, |_| true, 1);
+        tokio::join!(nodes.add_hot_keys(mailbox, &mut regions), reply());
+        let request = SplitRequest { keyspace: "orders".to_owned(), region_id: 1, ..SplitRequest::default() };
+        let (split, ()) = tokio::join!(world.leader.control().send(request), reply());
+        let is_trusted = !is_sidecar || hides_secret_keys;
+        assert_eq!((regions[0].hot_key.is_some(), split.is_ok()), (is_trusted, is_trusted), "{split:?}");
+        assert!(split.err().is_none_or(|error| error.to_string().contains("Upgrade the sidecar")));
+    }
 }
