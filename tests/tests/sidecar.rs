@@ -3,8 +3,9 @@
 //! `guarantees` and `streams` test each guarantee of docs/reference/sidecar.md. The deep suite `system` runs each again without its
 //! rule. `applications` runs the servers in `tests/applications/`, whose dependencies `make applications` installs.
 //! `transparency` generates exchanges, and compares them with and without sidecars. `crowds` tries to exhaust them.
-//! `supervision` tests the sidecar as a parent process.
+//! `supervision` tests the sidecar as a parent process, and `addresses` what the application learns of its client.
 
+mod addresses;
 mod applications;
 mod cluster;
 mod crowds;

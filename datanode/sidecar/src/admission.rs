@@ -11,6 +11,7 @@ use datanode::internal::{Forwarder, STREAM_WINDOW, head_bytes, overloaded};
 use datanode::shard::Error;
 
 use crate::descriptors::Descriptors;
+use crate::key::Key;
 use crate::slots::{Group, Groups, Slot, Slots};
 
 /// The budget for bodies. With it, a sidecar leaves most of a container of 256 MiB to its application.
@@ -40,7 +41,7 @@ pub(crate) struct Claimant {
 #[derive(Clone, Copy)]
 pub(crate) struct Claim<'a> {
     pub claimant: &'a Claimant,
-    pub key: Option<&'a str>,
+    pub key: Option<&'a Key>,
     pub path: &'a str,
 }
 
@@ -64,6 +65,7 @@ impl Admission {
     }
 
     fn groups(&self, Claim { claimant, key, path }: Claim<'_>) -> Groups {
+        let key = key.map(|key| &key.text);
         let connection = claimant.exchange.account.shared_connection().filter(|_| !claimant.is_forwarded);
         [
             Some(Group::Key(self.hasher.hash_one(key.ok_or(path)))),

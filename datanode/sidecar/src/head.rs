@@ -1,27 +1,32 @@
 //! Checks, normalizes and cleans the head of a message that a sidecar passes on.
 
-use std::net::SocketAddr;
-
-use axum::extract::ConnectInfo;
 use axum::http::header::{CONNECTION, HOST, TRANSFER_ENCODING, UPGRADE};
 use axum::http::request::Parts;
 use axum::http::uri::PathAndQuery;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use datanode::internal::{check_head, headers};
 
-use crate::key::{KeySource, is_alias, is_reserved, rewrites_path};
+use crate::address::{is_extended, names_client};
+use crate::key::{KeySource, is_alias, is_reserved, is_source, rewrites_path};
 use crate::refusal::Refusal;
-
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
 /// Removes the headers that only a sidecar may set.
 pub(crate) fn remove_reserved(headers: &mut HeaderMap) {
     remove_if(headers, is_reserved);
 }
 
-/// Removes the fields with which a client could pose as a sidecar, or show the application another path or key.
+/// Removes the headers with which a client could pose as a sidecar, or show the application another path, key or address.
 pub(crate) fn remove_forged(headers: &mut HeaderMap, keys: &[KeySource]) {
-    remove_if(headers, |name| is_reserved(name) || rewrites_path(name) || is_alias(keys, name));
+    let forges_address =
+        |name: &HeaderName| names_client(name) && !is_extended(name) && !is_source(keys, name);
+    remove_if(headers, |name| {
+        is_reserved(name) || rewrites_path(name) || is_alias(keys, name) || forges_address(name)
+    });
+}
+
+/// Like [`remove_forged`], for trailers. Some servers add them to the headers.
+pub(crate) fn remove_forged_trailers(trailers: &mut HeaderMap) {
+    remove_if(trailers, |name| is_reserved(name) || rewrites_path(name) || names_client(name));
 }
 
 fn remove_if(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> bool) {
@@ -73,19 +78,10 @@ pub(crate) fn normalize(parts: &mut Parts, is_forwarded: bool) -> bool {
     is_upgrade
 }
 
-/// Appends the client's address to `X-Forwarded-For`, in one line.
-pub(crate) fn append_client(parts: &mut Parts) {
-    let Some(ConnectInfo(client)) = parts.extensions.get::<ConnectInfo<SocketAddr>>() else { return };
-    let client = client.ip().to_canonical().to_string();
-    let earlier = headers::members(&parts.headers, FORWARDED_FOR).filter(|hop| !hop.is_empty());
-    let hops = HeaderValue::try_from(earlier.chain([client.as_str()]).collect::<Vec<_>>().join(", "));
-    if let Ok(hops) = hops {
-        parts.headers.insert(FORWARDED_FOR, hops);
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use axum::extract::Request;
 
     use super::*;
@@ -121,12 +117,20 @@ mod tests {
     }
 
     #[test]
-    fn each_hop_is_listed_once_in_one_line() {
-        for earlier in [&[][..], &["192.0.2.1"], &["192.0.2.1, 192.0.2.2", "192.0.2.3"]] {
-            let mut parts = parts("/", &FORWARDED_FOR, earlier);
-            parts.extensions.insert(ConnectInfo(SocketAddr::from(([192, 0, 2, 9], 1))));
-            append_client(&mut parts);
-            assert_eq!(lines(&parts, &FORWARDED_FOR), [[earlier, &["192.0.2.9"]].concat().join(", ")]);
-        }
+    fn only_a_key_and_the_extended_headers_may_name_a_client() {
+        let (keys, extended) =
+            ([KeySource::parse("header:X-Client-IP").unwrap()], ["x-forwarded-for", "forwarded"]);
+        let others = ["x-real-ip", "x-client-ip", "client-ip", "true-client-ip", "x-cluster-client-ip"];
+        let spellings =
+            extended.iter().chain(&others).flat_map(|name| ["-", "_", "."].map(|it| name.replace('-', it)));
+        let names = spellings.chain(["x-forwarded-proto".to_owned(), "x-forwarded-host".to_owned()]);
+        let mut headers: HeaderMap = names.map(|name| (name.parse().unwrap(), 1.into())).collect();
+        let mut trailers = headers.clone();
+        remove_forged(&mut headers, &keys);
+        remove_forged_trailers(&mut trailers);
+        let names = |fields: &HeaderMap| fields.keys().map(ToString::to_string).collect::<BTreeSet<_>>();
+        let kept = ["x-forwarded-proto", "x-forwarded-host", "x-forwarded-for", "forwarded", "x-client-ip"];
+        assert_eq!(names(&headers), kept.map(str::to_owned).into());
+        assert_eq!(names(&trailers), kept[..2].iter().map(ToString::to_string).collect());
     }
 }

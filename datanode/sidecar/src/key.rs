@@ -4,6 +4,8 @@ use std::borrow::Cow;
 
 use axum::http::header::{AUTHORIZATION, COOKIE, HOST, PROXY_AUTHORIZATION};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
+use datanode::RequestKind;
+use datanode::internal::Sampling;
 use ring::digest::{SHA256, digest};
 
 use crate::hooks::hex;
@@ -24,6 +26,30 @@ const UNSTABLE: [&str; 13] = [
     "x-forwarded-for",
     "cookie",
 ];
+
+/// The key of a routed request.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub(crate) struct Key {
+    pub text: String,
+    /// Whether the text is the value of a header or of a query parameter, which may be a credential.
+    is_secret: bool,
+}
+
+impl Key {
+    /// Returns a key that operators may see.
+    pub fn public(text: String) -> Key {
+        Key { text, is_secret: false }
+    }
+
+    /// Returns the way to sample a request for this key. metasrv learns only the digest of a secret.
+    pub fn sampling(&self, kind: RequestKind) -> Sampling {
+        Sampling { kind, digest: self.is_secret.then_some(|key| format!("sha256:{}", sha256(key))) }
+    }
+}
+
+fn sha256(bytes: &[u8]) -> String {
+    hex(digest(&SHA256, bytes).as_ref())
+}
 
 /// The part of a request that has its key, as given to `--key`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -61,26 +87,26 @@ impl KeySource {
         }))
     }
 
-    fn find(&self, uri: &Uri, headers: &HeaderMap) -> Result<Option<String>, String> {
+    fn find(&self, uri: &Uri, headers: &HeaderMap) -> Result<Option<Key>, String> {
         let lines = |name: &HeaderName| headers.get_all(name).into_iter().map(HeaderValue::as_bytes);
-        let (key, is_secret) = match &self.0 {
+        let secret = |text| Key { text, is_secret: true };
+        let hashed = |text: String| Key::public(sha256(text.as_bytes()));
+        Ok(match &self.0 {
             Source::Header(name) => {
-                let values = lines(name).map(String::from_utf8_lossy);
-                (only(values, name.as_str())?, [AUTHORIZATION, PROXY_AUTHORIZATION].contains(name))
+                let value = only(lines(name).map(String::from_utf8_lossy), name.as_str())?;
+                value.map(if [AUTHORIZATION, PROXY_AUTHORIZATION].contains(name) { hashed } else { secret })
             }
             Source::Query(name) => {
                 let pairs = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
-                (only(pairs.filter(|(it, _)| it == name).map(|(_, value)| value), name)?, false)
+                only(pairs.filter(|(it, _)| it == name).map(|(_, value)| value), name)?.map(secret)
             }
             Source::Cookie(name) => {
                 let pairs = lines(&COOKIE).flat_map(|line| line.split(|byte| *byte == b';'));
                 let values = pairs.filter_map(|pair| cookie_value(pair, name));
-                (only(values.map(String::from_utf8_lossy), name)?, true)
+                only(values.map(String::from_utf8_lossy), name)?.map(hashed)
             }
-            Source::Host => (only(lines(&HOST).map(host_name), "host")?, false),
-        };
-        // Hot keys are shown in the console, and stored in etcd.
-        Ok(key.map(|key| if is_secret { hex(digest(&SHA256, key.as_bytes()).as_ref()) } else { key }))
+            Source::Host => only(lines(&HOST).map(host_name), "host")?.map(Key::public),
+        })
     }
 }
 
@@ -96,20 +122,31 @@ pub(crate) fn rewrites_path(name: &HeaderName) -> bool {
     matches!(name.as_str(), "script_name" | "path_info")
 }
 
+/// Returns whether a server in the tradition of CGI takes two header names for the same.
+pub(crate) fn is_spelling_of(name: &HeaderName, other: &str) -> bool {
+    let is_same = |(a, b): (u8, u8)| a == b || (a.is_ascii_punctuation() && b.is_ascii_punctuation());
+    name.as_str().len() == other.len() && name.as_str().bytes().zip(other.bytes()).all(is_same)
+}
+
+fn headers(sources: &[KeySource]) -> impl Iterator<Item = &HeaderName> {
+    sources.iter().filter_map(|source| match &source.0 {
+        Source::Header(key) => Some(key),
+        _ => None,
+    })
+}
+
+/// Returns whether a header is one of the sources.
+pub(crate) fn is_source(sources: &[KeySource], name: &HeaderName) -> bool {
+    headers(sources).any(|key| key == name)
+}
+
 /// Returns whether a server in the tradition of CGI would take another header for one that has the key.
 pub(crate) fn is_alias(sources: &[KeySource], name: &HeaderName) -> bool {
-    let is_same = |(a, b): (u8, u8)| a == b || (a.is_ascii_punctuation() && b.is_ascii_punctuation());
-    let name = name.as_str();
-    let mut keys = sources.iter().filter_map(|source| match &source.0 {
-        Source::Header(key) => Some(key.as_str()),
-        _ => None,
-    });
-    keys.clone().any(|key| key.len() == name.len() && key.bytes().zip(name.bytes()).all(is_same))
-        && keys.all(|key| key != name)
+    headers(sources).any(|key| is_spelling_of(name, key.as_str())) && !is_source(sources, name)
 }
 
 /// Returns the key in the first source that has one. Fails if that source has two different values.
-pub(crate) fn find(sources: &[KeySource], uri: &Uri, headers: &HeaderMap) -> Result<Option<String>, String> {
+pub(crate) fn find(sources: &[KeySource], uri: &Uri, headers: &HeaderMap) -> Result<Option<Key>, String> {
     sources.iter().find_map(|source| source.find(uri, headers).transpose()).transpose()
 }
 
@@ -140,6 +177,10 @@ mod tests {
     use super::*;
 
     fn key(sources: &str, uri: &str, headers: &[(&'static str, &str)]) -> Result<Option<String>, String> {
+        Ok(find_in(sources, uri, headers)?.map(|key| key.text))
+    }
+
+    fn find_in(sources: &str, uri: &str, headers: &[(&'static str, &str)]) -> Result<Option<Key>, String> {
         let sources: Vec<_> = sources.split(' ').map(|text| KeySource::parse(text).unwrap()).collect();
         let headers =
             headers.iter().map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()));
@@ -180,10 +221,24 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_replaced_by_its_digest() {
-        let digest = Ok(Some("ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad".to_owned()));
-        assert_eq!(key("header:Authorization", "/", &[("authorization", "abc")]), digest);
-        assert_eq!(key("cookie:id", "/", &[("cookie", "ids=1; ID=2;id=\"abc\"; x=id=3")]), digest);
+    fn no_source_but_the_host_is_shown_as_text() {
+        let digest = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
+        let (named, cookies) = (&*format!("sha256:{digest}"), "ids=1; ID=2;id=\"abc\"; x=id=3");
+        let headers = ["authorization", "proxy-authorization", "x-api-key", "host"].map(|name| (name, "abc"));
+        for (source, text, shown) in [
+            ("header:Authorization", digest, digest),
+            ("header:Proxy-Authorization", digest, digest),
+            ("cookie:id", digest, digest),
+            ("header:X-Api-Key", "abc", named),
+            ("query:token", "abc", named),
+            ("host", "abc", "abc"),
+        ] {
+            let key = find_in(source, "/?token=abc", &[&headers[..], &[("cookie", cookies)]].concat())
+                .unwrap()
+                .unwrap();
+            let sampled = key.sampling(RequestKind::Read).digest.map(|digest| digest(key.text.as_bytes()));
+            assert_eq!((&*key.text, sampled.as_deref().unwrap_or(&key.text)), (text, shown), "{source}");
+        }
     }
 
     #[test]

@@ -8,6 +8,7 @@
 //! 2. The two processes end together. If the end of a hook's call is unknown, its guard is never released: the sidecar
 //!    kills the application, reports the exit, and exits.
 
+mod address;
 mod admission;
 mod app;
 mod child;

@@ -198,6 +198,7 @@ impl Sidecar {
             tokio::spawn(serve_port(listener, callers, Some(Arc::clone(&room)), respond))
         };
         open(Listener::plain(own), Port::App);
+        let advertised = advertised.with_keyspace(config.client.config().cluster_id, &config.keyspace);
         let servers = vec![open(advertised, Port::Advertised)].into();
         let public = public
             .map(|listen| async move { Ok(open(Listener::plain(listen.await?), Port::Public)) }.boxed());

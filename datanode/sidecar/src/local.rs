@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::app::Sent;
 use crate::head::{has_unknown_coding, remove_reserved};
 use crate::hooks::hex;
+use crate::key::Key;
 use crate::liveness::Busy;
 use crate::proxy::{Admitted, Buffered, Proxy};
 use crate::region::{Call, Region};
@@ -65,7 +66,7 @@ impl Proxy {
         };
         let keeper = self.host.keeper().ok_or_else(not_owner)?;
         let kind = kind_of(request);
-        let owned = self.admit(&keeper, kind, key.as_bytes(), request.depth).await?;
+        let owned = self.admit(&keeper, kind, key, request.depth).await?;
         let region = &owned.call.region;
         (if kind == RequestKind::Read { &region.reads } else { &region.writes })
             .fetch_add(1, Ordering::Relaxed);
@@ -108,9 +109,10 @@ impl Proxy {
         &self,
         keeper: &RegionAliveKeeper,
         kind: RequestKind,
-        key: &[u8],
+        key: &Key,
         depth: usize,
     ) -> Result<Owned> {
+        let (sampling, key) = (key.sampling(kind), key.text.as_bytes());
         let id = find_region(keeper, key).ok_or_else(not_owner)?;
         if !*self.host.has_responded.borrow() {
             Box::pin(self.await_start(ADMIT_WAIT)).await?;
@@ -124,14 +126,15 @@ impl Proxy {
         {
             return Ok(Owned { call, guard, lease });
         }
-        let guard = admit(keeper, kind, id, key).await.map_err(|error| Error::Retry(error.to_string()))?;
+        let guard =
+            admit(keeper, sampling, id, key).await.map_err(|error| Error::Retry(error.to_string()))?;
         let region = self.host.region(id).filter(|region| region.epoch == guard.epoch());
         let call = region.and_then(|region| region.enter(Some(&guard), depth)).ok_or_else(not_owner)?;
         Ok(Owned { call, guard, lease })
     }
 
     /// Sends a request, and returns the response if the guard is still valid when it begins.
-    async fn call(&self, request: &Admitted, mut owned: Option<(&str, Owned)>) -> Result<Response> {
+    async fn call(&self, request: &Admitted, mut owned: Option<(&Key, Owned)>) -> Result<Response> {
         if request.has_left() {
             return Err(cancelled());
         }
@@ -141,7 +144,7 @@ impl Proxy {
         let upgrade = Upgrade::take(&mut outgoing);
         headers::prepare_request(&mut outgoing, &self.relay.gateway, upgrade.is_some());
         if let Some((key, Owned { call: Call { region, .. }, .. })) = &owned {
-            let place = HeaderValue::try_from(hex(&region.range.place(key.as_bytes())));
+            let place = HeaderValue::try_from(hex(&region.range.place(key.text.as_bytes())));
             let place = place.map_err(|error| Error::Retry(error.to_string()))?;
             outgoing.headers_mut().extend([
                 (REGION, region.id.0.into()),
@@ -327,7 +330,7 @@ impl Proxy {
     fn ending(
         &self,
         request: &Admitted,
-        owned: Option<(&str, Owned)>,
+        owned: Option<(&Key, Owned)>,
         busy: Option<Busy>,
         is_endless: bool,
     ) -> Ending {

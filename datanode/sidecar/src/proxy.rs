@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
-use axum::http::header::{ACCEPT, CONNECTION, FORWARDED};
+use axum::http::header::{ACCEPT, CONNECTION};
 use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue, StatusCode, Version};
 use axum::response::Response;
@@ -24,15 +24,17 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
+use crate::address::{INSTALLATION, append_client, is_from_sidecar};
 use crate::admission::{Admission, Claim, Claimant, EXCHANGE_BYTES, backlog};
-use crate::head::{append_client, check_request, normalize, remove_forged};
+use crate::head::{check_request, normalize, remove_forged, remove_forged_trailers};
+use crate::key::{self, Key};
 use crate::path::{Target, classify};
 use crate::refusal::Refusal;
 use crate::region::MAX_DEPTH;
 use crate::regions::Host;
 use crate::slots::Slot;
 use crate::upload::Upload;
-use crate::{Rule, key};
+use crate::{Config, Rule};
 
 /// Time limit for forwarding an upload that is never silent, or a quiet gRPC call.
 const MAX_CALL_TIME: Duration = Duration::from_secs(365 * 86_400);
@@ -70,7 +72,7 @@ pub(crate) enum Port {
 /// A request that has passed all checks. It holds a slot until it is dropped.
 pub(crate) struct Admitted {
     /// The key of a routed request.
-    pub key: Option<String>,
+    pub key: Option<Key>,
     pub parts: Parts,
     pub upload: Upload,
     pub depth: usize,
@@ -102,7 +104,7 @@ impl Admitted {
     }
 
     fn claim(&self) -> Claim<'_> {
-        Claim { claimant: &self.claimant, key: self.key.as_deref(), path: self.parts.uri.path() }
+        Claim { claimant: &self.claimant, key: self.key.as_ref(), path: self.parts.uri.path() }
     }
 
     pub fn has_left(&self) -> bool {
@@ -182,10 +184,10 @@ impl Proxy {
         self.relay.close_if_stopping(response)
     }
 
-    fn find_key(&self, parts: &Parts) -> Result<Option<String>, Refusal> {
+    fn find_key(&self, parts: &Parts) -> Result<Option<Key>, Refusal> {
         let config = &self.host.config;
         match classify(&config.routes, parts.uri.path()) {
-            Target::Owner(key) => Ok(Some(key)),
+            Target::Owner(key) => Ok(Some(Key::public(key))),
             Target::Hook if config.has(Rule::HooksAreHidden) => {
                 Err(Refusal::new(StatusCode::NOT_FOUND, "paths below /metasrv are reserved for the sidecar"))
             }
@@ -194,7 +196,7 @@ impl Proxy {
                     config.runs_while_owner && self.host.has_one_region.load(Ordering::Relaxed);
                 let key = key::find(&config.keys, &parts.uri, &parts.headers)
                     .map_err(|why| Refusal::new(StatusCode::BAD_REQUEST, why))?;
-                Ok(key.or_else(|| is_singleton.then(|| SINGLETON_KEY.to_owned())))
+                Ok(key.or_else(|| is_singleton.then(|| Key::public(SINGLETON_KEY.to_owned()))))
             }
             Target::Invalid(why) => Err(Refusal::new(StatusCode::BAD_REQUEST, why)),
         }
@@ -206,7 +208,7 @@ impl Proxy {
         parts: &mut Parts,
         port: Port,
         is_forwarded: bool,
-    ) -> Result<(Option<String>, usize, bool), Refusal> {
+    ) -> Result<(Option<Key>, usize, bool), Refusal> {
         let config = &self.host.config;
         if !is_forwarded {
             check_request(parts)?;
@@ -259,7 +261,7 @@ impl Proxy {
         drop(arrival);
         let backlog = is_backlog_charged.then(|| backlog(parts.version == Version::HTTP_2));
         let _charges = [head, admission.require(&claimant, backlog).await?];
-        let claim = Claim { claimant: &claimant, key: key.as_deref(), path: parts.uri.path() };
+        let claim = Claim { claimant: &claimant, key: key.as_ref(), path: parts.uri.path() };
         let wants_events =
             || headers::members(&parts.headers, ACCEPT).any(|it| it.starts_with("text/event-stream"));
         let stream_slot =
@@ -285,7 +287,7 @@ impl Proxy {
         });
         let response = async {
             match &request.key {
-                Some(key) if !is_forwarded => self.forward(key, &request).await,
+                Some(key) if !is_forwarded => self.forward(&key.text, &request).await,
                 _ => self.call_locally(&request).await,
             }
         };
@@ -335,15 +337,16 @@ impl Proxy {
     }
 
     fn rewrite_headers(&self, parts: &mut Parts, port: Port, is_forwarded: bool, is_grpc: bool) {
-        if self.host.config.has(Rule::HeadersAreRemoved) {
-            remove_forged(&mut parts.headers, &self.host.config.keys);
+        let config @ Config { client, keyspace, keys, .. } = &self.host.config;
+        // Any client can send the headers of a forwarded request. The application may speak for its own client.
+        let is_trusted = port == Port::App
+            || (is_forwarded
+                && is_from_sidecar(parts, client.config().cluster_id, keyspace, client.installation()));
+        if config.has(Rule::HeadersAreRemoved) {
+            remove_forged(&mut parts.headers, keys);
         }
-        if port == Port::Public {
+        if !is_trusted {
             append_client(parts);
-        }
-        // Some frameworks ignore an ingress's `X-Forwarded-` headers if a request has `Forwarded`.
-        if !is_forwarded && parts.headers.contains_key(FORWARDED) {
-            headers::append_forwarded(&mut parts.headers, &parts.extensions);
         }
         // A gRPC server demands this header, and a proxy in front of the sidecar may have removed it.
         if is_grpc {
@@ -362,7 +365,7 @@ impl Proxy {
             source.keep_repeatable();
         }
         if config.has(Rule::HeadersAreRemoved) {
-            source.on_trailers(|trailers| remove_forged(trailers, &[]));
+            source.on_trailers(remove_forged_trailers);
         }
         Upload::new(source, reads_ahead, config.call_timeout).await
     }
@@ -390,6 +393,9 @@ impl Proxy {
                 false => {
                     let mut outgoing = request.request(|| None)?;
                     outgoing.headers_mut().extend(self.keyspace.clone().map(|name| (KEYSPACE, name)));
+                    outgoing
+                        .headers_mut()
+                        .insert(INSTALLATION, self.host.config.client.installation().into());
                     if request.claimant.is_newcomer {
                         outgoing.headers_mut().insert(NEWCOMER, HeaderValue::from_static("1"));
                     }

@@ -11,6 +11,7 @@ use tokio::sync::{Notify, OnceCell, watch};
 use tokio::time::Instant;
 
 use crate::hooks;
+use crate::key::Key;
 
 /// Maximum length of a chain of requests that applications send while they handle one.
 pub(crate) const MAX_DEPTH: usize = 8;
@@ -45,7 +46,7 @@ struct Activity {
     /// A clone of the latest guard of any call, while there is a call.
     guard: Option<WriteGuard>,
     /// Number of streams for each key.
-    streams: HashMap<Arc<str>, u64>,
+    streams: HashMap<Arc<Key>, u64>,
 }
 
 /// A work call or a request. `close` waits until it is dropped.
@@ -55,7 +56,7 @@ pub(crate) struct Call {
 }
 
 /// An open stream. `close` waits until it is dropped.
-pub(crate) struct Stream(Arc<Region>, Arc<str>);
+pub(crate) struct Stream(Arc<Region>, Arc<Key>);
 
 impl Region {
     pub fn new(id: RegionId, epoch: Epoch, range: KeyRange) -> Region {
@@ -131,14 +132,14 @@ impl Region {
         }
     }
 
-    pub fn begin_stream(self: &Arc<Self>, key: &str) -> Stream {
-        let key = Arc::<str>::from(key);
+    pub fn begin_stream(self: &Arc<Self>, key: &Key) -> Stream {
+        let key = Arc::new(key.clone());
         *lock(&self.activity).streams.entry(Arc::clone(&key)).or_default() += 1;
         Stream(Arc::clone(self), key)
     }
 
     /// Returns the keys with open streams, and the number for each.
-    pub fn streams(&self) -> Vec<(Arc<str>, u64)> {
+    pub fn streams(&self) -> Vec<(Arc<Key>, u64)> {
         lock(&self.activity).streams.iter().map(|(key, count)| (Arc::clone(key), *count)).collect()
     }
 

@@ -9,12 +9,12 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use datanode::internal::{CallError, Metrics, Operation, lock};
+use datanode::internal::{CallError, Metrics, Operation, lock, sample};
 use datanode::shard::Error;
 use datanode::{
     Abilities, Clock as _, Epoch, HandleControl, HandlerError, HeartbeatResponseHandler, KeyRange,
     OpenOptions, OpenRequest, Position, RegionAliveKeeper, RegionError, RegionId, RegionRole, RegionServer,
-    RegionStat, ResponseContext, Storage, SystemClock, WriteGuard,
+    RegionStat, RequestKind, ResponseContext, Storage, SystemClock, WriteGuard,
 };
 use futures_util::future::{OptionFuture, join_all};
 use rustix::process::Signal;
@@ -363,8 +363,8 @@ impl Host {
         for region in self.region_ids().into_iter().filter_map(|id| self.region(id)) {
             for (key, streams) in region.streams() {
                 region.reads.fetch_add(streams * seconds, Ordering::Relaxed);
-                // The check samples the key.
-                (0..streams).for_each(|_| _ = keeper.covers(region.id, key.as_bytes()));
+                let sampling = key.sampling(RequestKind::Read);
+                (0..streams).for_each(|_| sample(&keeper, sampling, region.id, key.text.as_bytes()));
             }
         }
     }

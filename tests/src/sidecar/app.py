@@ -149,6 +149,9 @@ class Handler(BaseHTTPRequestHandler):
             time.sleep(8)
             log(next(SERIALS), hook="computed")
             return None
+        if action == "addresses":
+            names = {name.lower() for name in self.headers if name.lower().endswith(("for", "forwarded", "ip"))}
+            return 200, json.dumps({name: self.headers.get_all(name) for name in names})
         if action == "large":
             return 200, "x" * (3 << 20)
         if action == "socket" and "Upgrade" in self.headers:

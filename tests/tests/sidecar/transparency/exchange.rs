@@ -254,6 +254,9 @@ impl Generator {
         let mut request = self.message(framings, large);
         let optional = [
             ("x-forwarded-for", "203.0.113.7"),
+            ("x-forwarded-for", "203.0.113.8, 203.0.113.9"),
+            ("x_forwarded_for", "203.0.113.7"),
+            ("x-real-ip", "203.0.113.7"),
             ("x-forwarded-host", "shop.example"),
             ("x-forwarded-proto", "https"),
             ("forwarded", "for=203.0.113.7;host=shop.example;proto=https"),
@@ -265,6 +268,11 @@ impl Generator {
             ("cookie", "b=2"),
         ];
         optional.into_iter().filter(|_| self.percent(20)).for_each(|(name, value)| request.add(name, value));
+        if !request.trailers.is_empty() && self.percent(50) {
+            request.trailers.push(("x-forwarded-for".to_owned(), "203.0.113.7".to_owned()));
+            let declared = request.headers.iter_mut().filter(|(name, _)| name == "trailer");
+            declared.for_each(|(_, names)| names.push_str(", x-forwarded-for"));
+        }
         if protocol == Protocol::Grpc || (protocol != Protocol::Http10 && self.percent(60)) {
             request.add("te", "trailers");
         }

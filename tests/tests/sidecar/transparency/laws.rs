@@ -49,6 +49,15 @@ fn names(direct: &Fields, proxied: &Fields) -> BTreeSet<String> {
     names.filter(|name| sent != got || !name.starts_with("x-filler")).collect()
 }
 
+/// Checks that the client's address follows those that the client has sent, and that no sidecar's address follows it.
+fn names_client_once(direct: &Fields, proxied: &Fields) -> Verdict {
+    let hops = |fields, name| joined(fields, name, ", ");
+    let listed = hops(direct, "x-forwarded-for").map(|sent| sent + ", ").unwrap_or_default() + "127.0.0.1";
+    let expected = [Some(listed), hops(direct, "forwarded").map(|sent| sent + ", for=127.0.0.1")];
+    let got = [hops(proxied, "x-forwarded-for"), hops(proxied, "forwarded")];
+    require(got == expected, || "the client is not the last hop".to_owned())
+}
+
 impl Case<'_> {
     pub fn judge(&self) -> Verdict {
         self.is_honest()?;
@@ -119,6 +128,7 @@ impl Case<'_> {
             let line = format!("{} {}", exchange.method, proxied.target);
             require(proxied.request.line == line, || "the request line has changed".to_owned())?;
             self.has_same_headers(&direct.request.headers, &proxied.request.headers)?;
+            names_client_once(&direct.request.headers, &proxied.request.headers)?;
         }
         if self.is_from_app() && !direct.response.line.is_empty() {
             require(proxied.response.line == direct.response.line, || "the status has changed".to_owned())?;
@@ -147,7 +157,11 @@ impl Case<'_> {
                     };
                     manual.allows_for("Removed headers", name, got.as_deref().is_none_or(is_replaced))
                 }
+                "x-real-ip" | "x_forwarded_for" => {
+                    manual.allows_for("Removed addresses", name, got.is_none())
+                }
                 _ if sent == got => true,
+                "x-forwarded-for" => manual.allows_for("Added headers", name, got.is_some()),
                 "cookie" => manual.allows_for("Spelling", name, joined(direct, name, "; ") == got),
                 // A length may be added, but not changed.
                 "content-length" if sent.is_some() => sent.as_deref() == Some("0") && got.is_none(),
@@ -223,9 +237,12 @@ impl Case<'_> {
             !is_all_http2 && (!is_declared || !are_accepted || self.exchange.protocol == Protocol::Http10);
         for name in &names(&direct.trailers, &proxied.trailers) {
             let [sent, got] = [direct, proxied].map(|it| joined(&it.trailers, name, "\n"));
-            let is_explained = match name.starts_with("metasrv") {
-                true => self.manual.allows_for("Removed headers", name, got.is_none()),
-                false => sent == got || self.manual.allows("Trailers", may_be_lost && got.is_none()),
+            let is_explained = match name.as_str() {
+                "x-forwarded-for" => self.manual.allows_for("Removed addresses", name, got.is_none()),
+                _ if name.starts_with("metasrv") => {
+                    self.manual.allows_for("Removed headers", name, got.is_none())
+                }
+                _ => sent == got || self.manual.allows("Trailers", may_be_lost && got.is_none()),
             };
             require(is_explained, || format!("the trailer {name} has changed"))?;
         }
