@@ -132,6 +132,7 @@ try LongLeasesAreInherited metasrv-control fleet::long_leases::a_successor_conti
 try LostTermsHoldGrants metasrv-control fleet::long_leases::a_leader_completes
 try LongLeaseIsRemembered metasrv-control fleet::long_leases::a_replica_notices
 try LongLeasesOutlastShedding metasrv-control fleet::long_leases::a_lasting_overload
+try UncheckedRoutesAreHeld metasrv-control fleet::restore::keys_that_cannot_be_checked
 
 # The model or the simulation sees these rules too. The procedure runner's tests must notice them in the real control loop.
 for pair in UndoRaisesEpoch:faults SourceIsWaitedFor:faults GapIsWithheld:faults UnknownIsSettled:faults WritesCompareRevisions:undone; do

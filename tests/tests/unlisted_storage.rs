@@ -92,25 +92,40 @@ async fn first_keys(cluster: &Cluster) -> Vec<Value> {
     run(cluster, "keyspace show names -o json").await.rows().iter().map(|row| row["start"].clone()).collect()
 }
 
+/// Goal: keys whose later split the leader cannot find are neither read nor written until an operator confirms the restore.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restore_serves_the_saved_ranges_and_warns_until_it_is_confirmed() {
-    let (mut cluster, _server, _task) = start(Server::default()).await;
+async fn a_restore_holds_the_saved_ranges_until_it_is_confirmed() {
+    let (mut cluster, _server, task) = start(Server::default()).await;
     on_store(&cluster, "snapshot save saved").await;
     run(&cluster, "keyspace split names --at m").await;
     healthy(&cluster).await;
 
     restore(&mut cluster).await;
+    reports(&cluster, "restore_held").await;
+    eventually(LONG, "the datanode closes the regions from before the restore", async || {
+        match [1, 2].map(|region| task.keeper().read_guard(RegionId(region)).is_ok()) {
+            [false, false] => Ok(()),
+            readable => Err(format!("{readable:?}")),
+        }
+    })
+    .await;
+    for (line, code) in [("status", 10), ("why region 1", 0), ("doctor", 10)] {
+        let shown = on(&cluster, line).await;
+        let text = Vec::from_iter(shown.data.split_whitespace()).join(" ");
+        let parts =
+            ["can list the regions", "all keys in keyspace names", "metactl snapshot confirm --dry-run"];
+        assert!(
+            shown.code == code
+                && !text.contains("instructed")
+                && parts.iter().all(|part| text.contains(part)),
+            "{line}: {shown:?}"
+        );
+    }
+
+    run(&cluster, "snapshot confirm --reason checked").await;
     healthy(&cluster).await;
     assert_eq!(first_keys(&cluster).await, [Value::Null]);
-    let status = reports(&cluster, "restore_unconfirmed").await;
-    assert!(status.data.contains("If keyspace names was split or merged after the snapshot"), "{status:?}");
-
-    // The warning is stored, so the next leader repeats it.
-    cluster.replicas[0].terminate(LONG).await;
-    cluster.start_replica(0);
-    reports(&cluster, "restore_unconfirmed").await;
-    run(&cluster, "snapshot confirm --reason checked").await;
-    assert!(!run(&cluster, "status -o json").await.data.contains("restore_unconfirmed"));
+    assert!(!run(&cluster, "status -o json").await.data.contains("restore_"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

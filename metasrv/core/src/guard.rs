@@ -219,6 +219,7 @@ rules! {
         LostTermsHoldGrants = "a leader grants nothing while leases may be valid that the store does not record",
         LongLeaseIsRemembered = "a replica that has seen long leases notices a store that no longer records them",
         LongLeasesOutlastShedding = "leases stay long while the leader tries its normal pace after an overload",
+        UncheckedRoutesAreHeld = "a restored route that the storage cannot confirm stays closed until an operator confirms it",
     }
     /// Rules that the interruption test checks on a real storage.
     INTERRUPTIONS {

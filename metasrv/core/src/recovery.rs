@@ -11,6 +11,8 @@
 //! | is the current range of its region | that region |
 //! | is a range that its region has given up | no region: the region that received the key is missing, so the key is held back |
 //!
+//! That table holds only if the records are complete. [`doubts`] finds the regions for which they may not be.
+//!
 //! A region's first key never changes. Two partitions of a keyspace therefore differ only in which regions
 //! exist, and [`steps`] turns one into the other without a gap or an overlap in between.
 
@@ -202,6 +204,83 @@ fn owner<'a>(
         None => Owner::Saved(*region),
     };
     (owner, &span.start)
+}
+
+/// A region that [`plan`] has chosen, with what the storage's listing has about it.
+#[doc(hidden)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Candidate {
+    /// Id of the region.
+    pub region: RegionId,
+    /// The epoch under which the snapshot routes the region's keys.
+    pub saved: Epoch,
+    /// Whether the region has the first key of its keyspace.
+    pub is_first: bool,
+    /// Whether the storage must have the region. It may lack one that was never opened.
+    pub is_expected: bool,
+    /// `None` if the listing lacks the region.
+    pub listed: Option<Listed>,
+}
+
+/// The entry of a region in a storage's listing.
+#[doc(hidden)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Listed {
+    /// The highest epoch under which the region was opened or fenced.
+    pub epoch: Epoch,
+    /// The epoch of the region's newest range, if it has one.
+    pub recorded: Option<Epoch>,
+    /// Whether clients wrote under a higher epoch than `recorded`.
+    pub has_unrecorded_writes: bool,
+}
+
+impl Candidate {
+    fn is_missing(&self) -> bool {
+        self.is_expected && self.listed.is_none()
+    }
+
+    /// Returns whether the region was used after the snapshot by a datanode that records no ranges.
+    fn is_unrecorded(&self) -> bool {
+        self.listed
+            .is_some_and(|it| it.epoch > self.saved && (it.has_unrecorded_writes || it.recorded.is_none()))
+    }
+
+    /// Returns whether the region's epoch rose after the snapshot and after its newest range, as that of the source of a
+    /// take-over does.
+    fn is_fenced(&self) -> bool {
+        self.listed.is_some_and(|it| it.epoch > self.saved && Some(it.epoch) > it.recorded)
+    }
+}
+
+/// The reason why another region may have newer values of a region's keys.
+#[doc(hidden)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Doubt {
+    /// The listing lacks the region, so its splits and merges are unknown.
+    Missing,
+    /// This region of the keyspace was used after the snapshot under a range that the storage has not recorded.
+    Unrecorded(RegionId),
+    /// The region was fenced after the snapshot, perhaps by a take-over of a region whose range is unknown.
+    Fenced,
+}
+
+/// Returns the doubt about each region of one keyspace, or `None` for a region that may be served.
+///
+/// `has_unknown_taker` means that a region with an unknown range may have taken keys over: the storage has a region
+/// without ranges that is newer than the snapshot, or [`plan`] has found keys that were given up.
+#[doc(hidden)]
+pub fn doubts(candidates: &[Candidate], has_unknown_taker: bool) -> Vec<Option<Doubt>> {
+    let unrecorded = candidates.iter().find(|it| it.is_unrecorded()).map(|it| Doubt::Unrecorded(it.region));
+    // No merge ends the first region. If no split explains its fence either, the whole keyspace was fenced, as by a drop.
+    let is_dropped = !has_unknown_taker
+        && !candidates.iter().any(Candidate::is_missing)
+        && candidates.iter().any(|it| it.is_first && it.is_fenced());
+    let doubt = |candidate: &Candidate| match unrecorded {
+        _ if candidate.is_missing() => Some(Doubt::Missing),
+        None if candidate.is_fenced() && !is_dropped => Some(Doubt::Fenced),
+        _ => unrecorded,
+    };
+    candidates.iter().map(doubt).collect()
 }
 
 /// One change to the partition of a keyspace into regions. Each key has exactly one region before and after

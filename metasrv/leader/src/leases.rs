@@ -104,11 +104,18 @@ impl Leases {
         &self,
         node: &mut LockedNode<'_>,
         process: Incarnation,
-        reported: Vec<Reported>,
+        mut reported: Vec<Reported>,
     ) -> Option<ListGrant> {
         let (node, entry) = node.open();
         let now = self.grant_time(entry, process)?;
-        let decision = entry.regions.grant_list(&self.key, reported, now);
+        // A process that reports no epochs would get a lease even for a route that a restore has marked.
+        let is_marked = |it: &mut Reported| {
+            let route = entry.regions.get(&it.region);
+            route.is_some_and(|route| route.awaits_recovery() && it.epoch <= route.epoch)
+        };
+        let marked: Vec<RegionId> = reported.extract_if(.., is_marked).map(|it| it.region).collect();
+        let mut decision = entry.regions.grant_list(&self.key, reported, now);
+        decision.close.extend(marked.into_iter().filter(|id| self.recovery.is_held(entry, *id)));
         if !decision.renew.is_empty() {
             entry.process.record_grant(&self.key, now);
         }
@@ -141,7 +148,9 @@ impl Leases {
         if decision.renewed > 0 {
             entry.process.record_grant(&self.key, now);
         }
-        let SetDecision { renewed: count, except, open, close, ahead, revision } = decision;
+        let SetDecision { renewed: count, except, open, mut close, ahead, revision } = decision;
+        let held = open.iter().map(|it| it.region).filter(|id| self.recovery.is_held(entry, *id));
+        close.extend(held.filter(|id| entry.regions.holds(*id).is_some()));
         let grant = self.complete(node, entry, Decision { renew: Vec::new(), open, close, ahead }, now);
         SetGrant::Renewed(SetRenewal { count, except, revision, grant })
     }

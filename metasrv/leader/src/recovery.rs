@@ -15,7 +15,7 @@ use metasrv_store::store::fenced::{CommitError, Write};
 use metasrv_store::store::{Change, StoreError};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::nodes::NodeTable;
+use crate::nodes::{Node, NodeTable};
 use crate::term::TermHandles;
 
 /// The result of the last comparison of the restored routes with the datanodes' storage.
@@ -54,6 +54,13 @@ impl Recovery {
     /// Locks the recovery status. Do not access the node table while the guard is held.
     pub fn status(&self) -> MutexGuard<'_, RecoveryStatus> {
         self.status.lock()
+    }
+
+    /// Returns whether a region of this node waits for an operator. The node must close it: a copy from before the restore
+    /// serves reads without a lease, and in fencing mode also writes.
+    pub(crate) fn is_held(&self, node: &Node, region: RegionId) -> bool {
+        node.regions.get(&region).is_some_and(|route| route.awaits_recovery())
+            && self.status().held.contains_key(&region)
     }
 
     /// Reads the record that a restore leaves. An unreadable record counts as an empty one.

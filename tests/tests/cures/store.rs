@@ -74,7 +74,8 @@ pub async fn held_keys_are_confirmed(code: CauseCode) {
         }
     }
     restore(&mut cluster).await;
-    let phrases = ["is held after a restore", "docs/runbook.md#give-up-data"];
+    let phrases =
+        ["is held after a restore", "metactl snapshot confirm --dry-run", "docs/runbook.md#give-up-data"];
     diagnose(&cluster, code, &phrases).await.offers_no_command();
     shell(&cluster, "metactl snapshot confirm").await;
     recovers(&cluster).await;

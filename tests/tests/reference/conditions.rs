@@ -175,6 +175,7 @@ fn remedies() -> impl Iterator<Item = String> {
 #[test]
 fn no_remedy_has_a_command_that_discards_data() {
     for remedy in remedies() {
+        let remedy = remedy.replace("`metactl snapshot confirm --dry-run`", "a dry run");
         assert_eq!(DISCARDING.iter().find(|command| remedy.contains(*command)), None, "{remedy}");
     }
 }

@@ -240,7 +240,7 @@ causes! {
             retries automatically.";
     }
     RestoreHeld in "nodes", datanode_with(&["regions", "waiting", "room", "restore_held"]) => {
-        /// After a restore, a region that a split created is missing from the storage.
+        /// After a restore, the storage does not show which region has the newest values of some keys.
         RestoreHeld: Kind::RestoreHeld.remedy();
     }
     NotRecovered in "regions", Effects::NONE => {

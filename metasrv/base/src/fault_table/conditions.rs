@@ -235,8 +235,9 @@ kinds! {
     /// region has their newest values.
     RestoreHeld = "restore_held" Bad
         "keys are held after a restore"
-        "Put the missing regions' files back into the storage. If the files are lost, you can serve the keys' \
-         older values (docs/runbook.md#give-up-data).";
+        "Put missing files back, or start a datanode that can list the storage. Otherwise check the keys that \
+         `metactl snapshot confirm --dry-run` lists, and confirm the restore. That hides newer writes if the keys \
+         were split or merged after the snapshot (docs/runbook.md#give-up-data).";
     /// A snapshot was restored, and some writes that were made after the snapshot may no longer be visible.
     RestoreUnconfirmed = "restore_unconfirmed" Warning
         "restore may have hidden newer writes"

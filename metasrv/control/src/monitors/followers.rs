@@ -80,6 +80,8 @@ struct Inputs {
     claimed: BTreeSet<RegionId>,
     /// The regions that their datanodes cannot open. Such a failure can end without a change of the route.
     failed: BTreeSet<RegionId>,
+    /// The regions that are held after a restore. They have no readers, so their followers are closed.
+    unconfirmed: BTreeSet<RegionId>,
     preloads: BTreeMap<RegionId, Preload>,
     avoided: BTreeSet<(RegionId, NodeId)>,
     keyspaces: Arc<BTreeMap<u64, KnownKeyspace>>,
@@ -153,6 +155,7 @@ impl FollowerMonitor {
     fn collect_inputs(&mut self, cx: &Context, now: BootTime) -> Inputs {
         let leader = &cx.leader;
         self.avoided.retain(|_, until| now < *until);
+        let unconfirmed = leader.recovery().status().held.keys().copied().collect();
         let mut inputs = Inputs {
             hosts: BTreeMap::new(),
             reconnecting: BTreeSet::new(),
@@ -160,6 +163,7 @@ impl FollowerMonitor {
             is_held: view::common_pause(cx, now).is_some(),
             claimed: cx.claims.regions(),
             failed: BTreeSet::new(),
+            unconfirmed,
             preloads: cx.followers.preloads.clone(),
             avoided: self.avoided.keys().copied().collect(),
             keyspaces: leader.keyspaces().ready_keyspaces(),

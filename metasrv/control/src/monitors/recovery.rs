@@ -7,7 +7,10 @@
 //! 1. lists the stored regions through a datanode;
 //! 2. changes the marked routes to the ranges that [`metasrv_core::recovery`] finds;
 //! 3. fences the stored regions that have no route;
-//! 4. stores its warnings, and clears the marks, except those of held regions.
+//! 4. stores its warnings, and clears the marks of the routes that the listing confirms.
+//!
+//! The other routes are *held*: they keep their marks until a later listing or an operator confirms them. So are all
+//! routes of a storage that no datanode can list.
 //!
 //! The marks are the only progress that is stored, so the next leader starts again at step 1. One listing is
 //! enough: a region accepts writes for keys that it took over only after a lease, and no lease was granted
@@ -29,7 +32,7 @@ use metasrv_base::conditions::Kind;
 use metasrv_base::event_kind::EventKind;
 use metasrv_base::format::{format_count, format_list};
 use metasrv_core::catalog::Index;
-use metasrv_core::guard::{Rule, enabled};
+use metasrv_core::guard::{Rule, Safeguard, enabled};
 use metasrv_core::id::{Epoch, NodeKey, RegionId};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{ConfirmRestoreRequest, ConfirmRestoreResponse, RecoveryRecord, StuckRegion};
@@ -43,7 +46,7 @@ use crate::context::tasks::Tasks;
 use access::{StorageAccess, storage_states};
 use metasrv_leader::mailbox::HeartbeatMailbox;
 use metasrv_leader::{ControlError, Leader, Reply, answer};
-use reshape::MarkedRoute;
+use reshape::{Evidence, MarkedRoute};
 
 /// Interval between rounds while marked regions wait for a datanode.
 const PENDING_INTERVAL: Duration = Duration::from_millis(100);
@@ -171,8 +174,9 @@ async fn run_round(
             StorageAccess::Lists { node, fences } if !may_be_replaced => {
                 comparison.compare((node, fences), routes, progress).await
             }
-            StorageAccess::CannotList if !routes.is_empty() => comparison.release_unverified(routes).await,
-            StorageAccess::CannotList => continue,
+            StorageAccess::CannotList | StorageAccess::Sidecars if routes.is_empty() => continue,
+            StorageAccess::CannotList => comparison.hold_unlisted(routes).await,
+            StorageAccess::Sidecars => comparison.release_unlisted(routes).await,
             StorageAccess::Lists { .. } | StorageAccess::Awaited => {
                 marked.insert(Arc::clone(storage), routes);
                 continue;
@@ -209,11 +213,20 @@ impl StorageComparison<'_> {
         let listing = storage_calls::list(leader, mailbox, &node).await?;
         let keyspaces: BTreeSet<u64> = routes.iter().map(|route| route.range.keyspace_id).collect();
         let is_new = !self.record.value.compared_storages.iter().any(|id| id == self.storage);
-        let mut warnings =
-            if is_new { self.unrecorded_write_warnings(&routes, &listing) } else { Vec::new() };
+        let mut warnings = Vec::new();
         let catalog = if is_new { storage_calls::catalog(leader, mailbox, &node).await? } else { Vec::new() };
-        let is_confirmed = self.record.value.rebuild.as_ref().is_some_and(rebuild::is_confirmed);
-        let outcome = reshape::reshape(leader, routes, &listing, is_confirmed).await;
+        let (record, storage) = (&self.record.value, self.storage);
+        let is_confirmed = record.rebuild.as_ref().is_some_and(rebuild::is_confirmed);
+        let evidence = Evidence {
+            listing: &listing,
+            has_stray: listing
+                .iter()
+                .any(|(id, it)| id.0 > record.saved_region_id && it.stored_ranges.is_empty()),
+            is_confirmed: &|route| {
+                record.rebuild.as_ref().is_some_and(|it| rebuild::covers(it, storage, route))
+            },
+        };
+        let outcome = reshape::reshape(leader, routes, &evidence).await;
         let mut outcome = outcome.map_err(|error| error.to_string())?;
         let (ended, orphans) = self.unrouted_regions(&listing, &catalog, &keyspaces);
         if is_new && !orphans.is_empty() {
@@ -241,46 +254,40 @@ impl StorageComparison<'_> {
             }
         }
         self.record_compared(warnings).await?;
-        leader.recovery().status().held.append(&mut outcome.held);
         let epoch = outcome.next_epoch();
+        self.hold(outcome.held, epoch).await?;
         reshape::release(leader, self.mailbox, outcome.ready, epoch).await.map_err(|error| error.to_string())
     }
 
-    /// Serves the snapshot's ranges on a storage that cannot be listed, and warns. Held regions stay held.
-    async fn release_unverified(&mut self, mut routes: Vec<MarkedRoute>) -> Result<(), String> {
-        routes.retain(|route| !self.leader.recovery().status().held.contains_key(&route.id));
-        if routes.is_empty() {
-            return Ok(());
-        }
-        let names: BTreeSet<&str> = routes.iter().map(MarkedRoute::keyspace).collect();
-        let warning = format!(
-            "storage {} cannot list its regions. If keyspace {} was split or merged after the snapshot, newer writes are hidden",
-            if self.storage.is_empty() { "(unnamed)" } else { self.storage },
-            format_list(names.iter().take(10)),
-        );
-        // The application of a sidecar finds its data by key, whatever the regions.
-        let nodes = self.leader.nodes();
-        let has_sidecars =
-            nodes.iter().any(|it| it.is_sidecar(it.key()) && **it.storage.id() == *self.storage);
-        self.record_compared(Vec::from_iter((!has_sidecars).then_some(warning))).await?;
-        reshape::release(self.leader, self.mailbox, routes, Epoch(0)).await.map_err(|error| error.to_string())
+    async fn hold(&self, routes: Vec<(MarkedRoute, String)>, epoch: Epoch) -> Result<(), String> {
+        let done = match Safeguard::UncheckedRoutesAreHeld.is_enabled() {
+            true => reshape::hold(self.leader, routes, epoch).await,
+            false => {
+                let routes = routes.into_iter().map(|(route, _)| route).collect();
+                reshape::release(self.leader, self.mailbox, routes, epoch).await
+            }
+        };
+        done.map_err(|error| error.to_string())
     }
 
-    /// Warns of writes that are newer than the snapshot and whose range the storage does not know.
-    fn unrecorded_write_warnings(&self, routes: &[MarkedRoute], listing: &StorageListing) -> Vec<String> {
-        let is_newer = |route: &&MarkedRoute| {
-            let stored = listing.get(&route.id);
-            stored.is_some_and(|it| {
-                it.unrecorded_writes && Epoch(it.storage_epoch) > route.region.attributes.restored
-            })
+    /// Holds the routes of a storage that no running datanode can list. A route that is held already keeps its reason.
+    async fn hold_unlisted(&self, mut routes: Vec<MarkedRoute>) -> Result<(), String> {
+        routes.retain(|route| !self.leader.recovery().status().held.contains_key(&route.id));
+        let cause = match self.storage {
+            "" => "no running datanode can list the regions of the unnamed storage".to_owned(),
+            storage => format!("no running datanode can list the regions of storage {storage}"),
         };
-        let names: BTreeSet<&str> = routes.iter().filter(is_newer).map(MarkedRoute::keyspace).collect();
-        let warning = |name: &str| {
-            format!(
-                "keyspace {name} was written by datanodes that record no ranges. If it was split or merged after the snapshot, newer writes are hidden"
-            )
+        let explain = |route: MarkedRoute| {
+            let why = reshape::unchecked_reason(&route, &cause);
+            (route, why)
         };
-        names.into_iter().map(warning).collect()
+        self.hold(routes.into_iter().map(explain).collect(), Epoch(0)).await
+    }
+
+    /// Serves the snapshot's ranges, on a storage in which regions have no data.
+    async fn release_unlisted(&mut self, routes: Vec<MarkedRoute>) -> Result<(), String> {
+        self.record_compared(Vec::new()).await?;
+        reshape::release(self.leader, self.mailbox, routes, Epoch(0)).await.map_err(|error| error.to_string())
     }
 
     /// Returns the stored regions without a route: those of `keyspaces` that are not fenced yet, and those
@@ -327,9 +334,7 @@ impl StorageComparison<'_> {
     /// Stores that this storage was compared, with new warnings.
     async fn record_compared(&mut self, warnings: Vec<String>) -> Result<(), String> {
         let mut value = self.record.value.clone();
-        if !value.compared_storages.iter().any(|id| id == self.storage) {
-            value.compared_storages.push(self.storage.to_owned());
-        }
+        add_compared(&mut value, self.storage);
         for warning in warnings {
             if value.warnings.len() < MAX_WARNINGS && !value.warnings.contains(&warning) {
                 value.warnings.push(warning);
@@ -343,6 +348,12 @@ impl StorageComparison<'_> {
             .write_recovery(self.record, value, Vec::new())
             .await
             .map_err(|error| error.to_string())
+    }
+}
+
+fn add_compared(record: &mut RecoveryRecord, storage: &str) {
+    if !record.compared_storages.iter().any(|id| id == storage) {
+        record.compared_storages.push(storage.to_owned());
     }
 }
 
@@ -400,9 +411,15 @@ async fn confirm_now(
     let record = leader.recovery().read_recovery().await;
     let record = record.map_err(|error| ControlError::Refused(format!("cannot read the store: {error}")))?;
     let reasons = leader.recovery().status().held.clone();
-    let marked = reshape::marked_routes(leader).into_values().flatten();
+    let marked = reshape::marked_routes(leader);
+    let is_held = |route: &MarkedRoute| reasons.contains_key(&route.id);
+    let storages: Vec<String> = marked
+        .iter()
+        .filter(|(_, routes)| routes.iter().any(is_held))
+        .map(|(id, _)| id.to_string())
+        .collect();
     let (held, pending): (Vec<MarkedRoute>, Vec<MarkedRoute>) =
-        marked.partition(|route| reasons.contains_key(&route.id));
+        marked.into_values().flatten().partition(is_held);
     let released =
         reasons.into_iter().take(MAX_LISTED_REGIONS).map(|(id, why)| StuckRegion { region_id: id.0, why });
     let response = ConfirmRestoreResponse {
@@ -423,7 +440,9 @@ async fn confirm_now(
     );
     reshape::release(leader, mailbox, held, Epoch(0)).await.map_err(ControlError::from)?;
     let rebuild = record.value.rebuild.clone().filter(|_| !waiting);
-    let value = RecoveryRecord { warnings: Vec::new(), rebuild, ..record.value.clone() };
+    let mut value = RecoveryRecord { warnings: Vec::new(), rebuild, ..record.value.clone() };
+    // No copy may replace a storage that serves again.
+    storages.iter().for_each(|storage| add_compared(&mut value, storage));
     let events = vec![event::new_event(EventKind::RestoreConfirmed, &why)];
     leader.recovery().write_recovery(&mut record, value, events).await?;
     Ok(response)

@@ -41,7 +41,8 @@ impl Confirmation {
         let end = match (self.held.is_empty() && self.warnings.is_empty(), self.dry_run) {
             (true, _) => "No keys are held, and there is no warning to confirm.\n",
             (false, true) => {
-                "Nothing was changed. `metactl snapshot confirm` releases held keys and clears the warnings.\n"
+                "Nothing was changed. `metactl snapshot confirm` releases held keys and clears the warnings. It hides newer \
+                 writes to keys that were split or merged after the snapshot.\n"
             }
             (false, false) => "Confirmed. Held keys are released, and the warnings are cleared.\n",
         };

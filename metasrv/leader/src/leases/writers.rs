@@ -100,13 +100,9 @@ impl Leases {
     }
 
     fn lease_status(&self, node: &Node, region: RegionId, now: BootTime) -> LeaseStatus {
-        let is_held = || {
-            node.regions.get(&region).is_some_and(|route| route.awaits_recovery())
-                && self.recovery.status().held.contains_key(&region)
-        };
         if node.regions.lacks_data_of(region)
             || node.regions.failure(region).is_some()
-            || is_held()
+            || self.recovery.is_held(node, region)
             || self.is_on_hold(node, now)
         {
             LeaseStatus::Down

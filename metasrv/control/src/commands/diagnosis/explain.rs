@@ -236,6 +236,11 @@ fn describe_lease(
     now: BootTime,
 ) -> String {
     let (epoch, name) = (known.epoch, name_nodes(node.cluster, &[node.id]));
+    if known.awaits_recovery() {
+        return format!(
+            "{name} may not open the region until the storage or an operator confirms its restored route"
+        );
+    }
     if entry.regions.is_withheld(&region) {
         return format!(
             "{name} holds the region under epoch {epoch}, but its lease is not renewed because it is moving"

@@ -13,4 +13,5 @@ mod machine;
 mod overload;
 mod pools;
 mod quarantine;
+mod restore;
 mod world;

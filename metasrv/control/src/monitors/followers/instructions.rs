@@ -45,8 +45,7 @@ impl Instructor {
                 let is_due = |target: &RegionTarget| {
                     let region = RegionId(target.region_id);
                     // The pass may be outdated. An instruction to follow would also end a migration's candidate.
-                    let is_current = !moving.contains(&region)
-                        && cx.leader.followers().placements().lists(region, &node) != closes;
+                    let is_current = !moving.contains(&region) && is_wanted(cx, region, &node) != closes;
                     is_current
                         && !sent.contains_key(&(target.region_id, target.epoch, closes))
                         && (closes || cx.leader.quarantine().may_follow(&node, region))
@@ -67,6 +66,12 @@ impl Instructor {
             self.sent.insert((node, process), sent);
         }
     }
+}
+
+/// Returns whether a datanode should follow a region now. A region that is held after a restore has no readers.
+fn is_wanted(cx: &Context, region: RegionId, node: &NodeKey) -> bool {
+    let is_held = cx.leader.recovery().status().held.contains_key(&region);
+    !is_held && cx.leader.followers().placements().lists(region, node)
 }
 
 /// Returns the connected process of a datanode, and the regions whose migrations instruct that datanode.

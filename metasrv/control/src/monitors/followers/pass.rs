@@ -90,9 +90,12 @@ pub fn run(leader: &Leader, inputs: &Inputs, unrouted: &BTreeSet<RegionId>, now:
     }
     for (key, reported) in &reports {
         let is_listed = |region| placements.get(region).is_some_and(|it| it.keys().any(|node| node == *key));
-        for (region, (epoch, _)) in reported.iter().filter(|(region, _)| !is_listed(region)) {
+        let is_unwanted = |region| !is_listed(region) || inputs.unconfirmed.contains(region);
+        for (region, (epoch, _)) in reported.iter().filter(|(region, _)| is_unwanted(region)) {
             // A copy on the region's own datanode is about to be promoted.
-            if routes.get(region).is_none_or(|route| route.node != *key) {
+            if routes.get(region).is_none_or(|route| route.node != *key)
+                || inputs.unconfirmed.contains(region)
+            {
                 let target = RegionTarget {
                     region_id: region.0,
                     epoch: epoch.0,
@@ -129,7 +132,9 @@ fn collect_routes(
                 group: region.group().cloned(),
                 keyspace,
                 target: node.regions.follow_target(id),
-                is_leader_down: is_node_down || node.regions.failure(id).is_some(),
+                is_leader_down: is_node_down
+                    || node.regions.failure(id).is_some()
+                    || inputs.unconfirmed.contains(&id),
             };
             routes.insert(id, route);
         }

@@ -11,8 +11,10 @@ use metasrv_leader::mailbox::HeartbeatMailbox;
 /// How the leader can reach a storage. Among the storage's datanodes, the greatest value applies.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum StorageAccess {
-    /// The storage's datanodes cannot list it.
+    /// The storage's datanodes are sidecars. Their application finds its data by key, whatever the regions.
     #[default]
+    Sidecars,
+    /// The storage's datanodes cannot list it.
     CannotList,
     /// A datanode that may be able to list the storage has not connected to this leader yet.
     Awaited,
@@ -58,6 +60,7 @@ pub fn storage_states(leader: &Leader, mailbox: &HeartbeatMailbox) -> StorageSta
             Contact::Heard if is_current && abilities.lists_stored_regions => {
                 StorageAccess::Lists { node, fences: abilities.fences }
             }
+            Contact::Heard if is_current && entry.is_sidecar(&node) => StorageAccess::Sidecars,
             // The abilities of a process are known once its handshake was accepted.
             Contact::Heard
                 if is_current && (abilities.supports_ranges || entry.liveness.heartbeat_count() > 2) =>

@@ -28,10 +28,11 @@ use metasrv_store::schema::region::{Region, RouteAttributes, SharedAttributes};
 use metasrv_store::snapshot::floors::{epoch_floor, region_id_floor};
 use metasrv_store::store::fenced::CommitError;
 
+use super::RECOVER_ADVICE;
 use super::access::{StorageStates, storage_states};
 use super::plan::{self, KnownRoute, Metadata, StorageContent, StoredKeyspace};
 use super::reroute::{self, ANY_EPOCH, storage_of};
-use super::{RECOVER_ADVICE, reshape};
+use super::reshape::{self, MarkedRoute};
 use crate::context::storage_calls;
 
 /// The reason in the routes that a recovery creates.
@@ -46,6 +47,13 @@ const STORE_ATTEMPTS: u32 = 5;
 /// Returns whether an operator has confirmed the plan. A plan that only catches up has no such consent.
 pub fn is_confirmed(rebuild: &Rebuild) -> bool {
     !(rebuild.keyspaces.is_empty() && rebuild.region_ids.is_empty() && rebuild.adoptions.is_empty())
+}
+
+/// Returns whether an operator has agreed that a marked route serves whatever its storage has.
+pub fn covers(rebuild: &Rebuild, storage: &str, route: &MarkedRoute) -> bool {
+    route.region.attributes.restored == ANY_EPOCH
+        && (rebuild.keyspaces.contains_key(&route.range.keyspace_id)
+            || rebuild.adoptions.values().any(|adopted| adopted == storage))
 }
 
 /// Returns the recovery record for a store that has none.

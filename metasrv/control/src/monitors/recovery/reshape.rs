@@ -7,7 +7,7 @@ use metasrv_base::clock::wall_clock_ms;
 use metasrv_core::grant::Reported;
 use metasrv_core::guard::{Rule, enabled};
 use metasrv_core::id::{Epoch, NodeKey, RegionId};
-use metasrv_core::recovery::{Claim, Owner, Part, Span, Step, plan, steps};
+use metasrv_core::recovery::{Candidate, Claim, Doubt, Listed, Owner, Part, Span, Step, doubts, plan, steps};
 use metasrv_core::served::Served;
 use metasrv_proto::admin::{KeyRange, RegionPart, StoredEvent};
 use metasrv_store::schema::event;
@@ -30,13 +30,36 @@ pub struct MarkedRoute {
 
 impl MarkedRoute {
     /// Returns the name of the region's keyspace.
-    pub fn keyspace(&self) -> &str {
+    fn keyspace(&self) -> &str {
         self.region.group().map_or("", |group| group)
     }
 
     fn change(&mut self, change: impl FnOnce(SharedAttributes) -> SharedAttributes) {
         self.region =
             self.region.with_attributes(self.region.attributes.with_common(change).with_range(&self.range));
+    }
+
+    /// Names the route's keys and keyspace.
+    pub fn describe(&self) -> String {
+        format!("{} in keyspace {}", describe_range(&self.range), self.keyspace())
+    }
+
+    fn candidate(&self, listing: &StorageListing) -> Candidate {
+        let about = &self.region.attributes;
+        let has_opened = about.served.is_some() || about.takes_over.is_none();
+        let listed = listing.get(&self.id).map(|stored| Listed {
+            epoch: Epoch(stored.storage_epoch),
+            recorded: stored.stored_ranges.iter().map(|range| Epoch(range.epoch)).max(),
+            has_unrecorded_writes: stored.unrecorded_writes,
+        });
+        let is_expected = has_opened && about.loss_accepted < about.restored;
+        Candidate {
+            region: self.id,
+            saved: about.restored,
+            is_first: self.range.start.is_empty(),
+            is_expected,
+            listed,
+        }
     }
 
     fn edit(&self, route: Option<Region>) -> RouteEdit {
@@ -63,8 +86,8 @@ pub fn marked_routes(leader: &Leader) -> BTreeMap<Arc<str>, Vec<MarkedRoute>> {
 pub struct ReshapedRoutes {
     /// Routes that can be released.
     pub ready: Vec<MarkedRoute>,
-    /// Regions that wait for an operator, each with the reason.
-    pub held: BTreeMap<RegionId, String>,
+    /// Routes that must wait for an operator, each with the reason.
+    pub held: Vec<(MarkedRoute, String)>,
     /// The highest epoch in the storage or in these routes.
     epoch: Epoch,
 }
@@ -90,20 +113,28 @@ pub fn stored_claims(listing: &StorageListing) -> BTreeMap<u64, Vec<Claim>> {
     stored
 }
 
-/// Gives the marked routes of one storage the ranges that its listing shows. `is_confirmed` means that an operator has
-/// agreed to serve what the storage has, so that the routes of that plan are not held.
+/// What the marked routes of one storage are compared with.
+pub struct Evidence<'a> {
+    pub listing: &'a StorageListing,
+    /// Whether the storage has a region without ranges that is newer than the snapshot. A split may have created it.
+    pub has_stray: bool,
+    /// Returns whether an operator has agreed to serve what the storage has, so that the route is never held.
+    pub is_confirmed: &'a (dyn Fn(&MarkedRoute) -> bool + Sync),
+}
+
+/// Gives the marked routes of one storage the ranges that its listing shows.
 pub async fn reshape(
     leader: &Leader,
     routes: Vec<MarkedRoute>,
-    listing: &StorageListing,
-    is_confirmed: bool,
+    evidence: &Evidence<'_>,
 ) -> Result<ReshapedRoutes, RelocateError> {
+    let listing = evidence.listing;
     // If the store was lost twice, the storage has ids and epochs above the floors of the restore.
     let last_listed = listing.keys().next_back().map_or(0, |last| last.0);
     leader.routes().reserve_region_ids(last_listed, 0).await?;
     let epochs = listing.values().map(|stored| Epoch(stored.storage_epoch));
     let epoch = epochs.chain(routes.iter().map(|route| route.region.epoch)).max().unwrap_or_default();
-    let mut reshaped = ReshapedRoutes { ready: Vec::new(), held: BTreeMap::new(), epoch };
+    let mut reshaped = ReshapedRoutes { ready: Vec::new(), held: Vec::new(), epoch };
     let mut stored = stored_claims(listing);
     let mut keyspaces: BTreeMap<u64, KeyspaceRoutes> = BTreeMap::new();
     for route in routes {
@@ -111,7 +142,7 @@ pub async fn reshape(
     }
     for (keyspace, division) in keyspaces {
         let stored = stored.remove(&keyspace).unwrap_or_default();
-        reshape_keyspace(leader, division, (listing, &stored), is_confirmed, &mut reshaped).await?;
+        reshape_keyspace(leader, division, &stored, evidence, &mut reshaped).await?;
     }
     Ok(reshaped)
 }
@@ -122,8 +153,8 @@ type KeyspaceRoutes = BTreeMap<Vec<u8>, MarkedRoute>;
 async fn reshape_keyspace(
     leader: &Leader,
     mut division: KeyspaceRoutes,
-    (listing, stored): (&StorageListing, &[Claim]),
-    is_confirmed: bool,
+    stored: &[Claim],
+    evidence: &Evidence<'_>,
     reshaped: &mut ReshapedRoutes,
 ) -> Result<(), RelocateError> {
     let claim = |route: &MarkedRoute| {
@@ -155,29 +186,67 @@ async fn reshape_keyspace(
     for batch in steps(&from, &to).chunks(leader.writer().batch_size() / 2) {
         commit_steps(leader, &mut division, batch, reshaped.next_epoch()).await?;
     }
+    let has_unknown_taker = evidence.has_stray || parts.iter().any(|part| part.owner.region().is_none());
+    let mut chosen = Vec::new();
     for Part { span, owner, .. } in parts {
         let Some(mut route) = division.remove(&span.start) else { continue };
         match owner {
             Owner::Stored(_) => route.change(|common| SharedAttributes { takes_over: None, ..common }),
-            Owner::Saved(_) if lacks_split(&route, listing, stored) => {
+            Owner::Saved(_) if lacks_split(&route, evidence.listing, stored) => {
                 let served = Some(Served::new(ANY_EPOCH, 0));
                 route.change(|common| SharedAttributes { served, ..common });
             }
             Owner::Saved(_) => {}
-            held if is_confirmed && route.region.attributes.restored == ANY_EPOCH => {
-                let takes_over = Some(Arc::new(part_of(&route, held.source(), stored)));
+            given_up => {
+                // The region takes its keys over from their last owner when it is released.
+                let source = given_up.source();
+                let takes_over = Some(Arc::new(part_of(&route, source, stored)));
                 route.change(|common| SharedAttributes { takes_over, ..common });
-            }
-            held => {
-                let (id, why) =
-                    hold_region(leader, route, held.source(), stored, reshaped.next_epoch()).await?;
-                reshaped.held.insert(id, why);
-                continue;
+                if !(evidence.is_confirmed)(&route) {
+                    let why = format!(
+                        "region {source} gave up {} after the snapshot, but no region in the storage took them over. \
+                         Either the split did not finish, or the new region is missing from the storage",
+                        route.describe()
+                    );
+                    reshaped.held.push((route, why));
+                    continue;
+                }
             }
         }
-        reshaped.ready.push(route);
+        chosen.push(route);
+    }
+    let candidates: Vec<Candidate> = chosen.iter().map(|route| route.candidate(evidence.listing)).collect();
+    for (route, doubt) in chosen.into_iter().zip(doubts(&candidates, has_unknown_taker)) {
+        match doubt.filter(|_| !(evidence.is_confirmed)(&route)) {
+            Some(doubt) => {
+                let why = explain(&route, doubt);
+                reshaped.held.push((route, why));
+            }
+            None => reshaped.ready.push(route),
+        }
     }
     Ok(())
+}
+
+fn explain(route: &MarkedRoute, doubt: Doubt) -> String {
+    let id = route.id;
+    unchecked_reason(
+        route,
+        &match doubt {
+            Doubt::Missing => format!("the storage does not list region {id}"),
+            Doubt::Unrecorded(other) => {
+                format!("the storage has not recorded the latest range of region {other}")
+            }
+            Doubt::Fenced => {
+                format!("the storage does not show what has fenced region {id}")
+            }
+        },
+    )
+}
+
+/// Returns the reason for the hold of a route that cannot be checked, because of `cause`.
+pub fn unchecked_reason(route: &MarkedRoute, cause: &str) -> String {
+    format!("{cause}, so a split or merge after the snapshot may have moved {}", route.describe())
 }
 
 /// Returns whether the storage is from before the split that created a region of the snapshot. The route of a released
@@ -247,7 +316,7 @@ async fn commit_steps(
         let Some(route) = division.get_mut(start) else { continue };
         route.change(|common| SharedAttributes { takes_over: None, ..common });
         edits.push(route.edit(Some(route.region.with_epoch(epoch, 0))));
-        let why = format!("{}: {why}", describe(route));
+        let why = format!("{}: {why}", route.describe());
         events.push(event::region_recovered(&route.node, route.id, epoch, &why));
     }
     leader.routes().edit_routes(&edits, events).await?;
@@ -259,35 +328,34 @@ async fn commit_steps(
     Ok(())
 }
 
-/// Makes a held region take its keys over from `source` when it is released. Returns the region and the
-/// reason for the hold.
-async fn hold_region(
+/// Keeps these routes marked until an operator confirms them. A route is written only if it must then open with other
+/// attributes than it has.
+pub async fn hold(
     leader: &Leader,
-    mut route: MarkedRoute,
-    source: RegionId,
-    stored: &[Claim],
+    routes: Vec<(MarkedRoute, String)>,
     epoch: Epoch,
-) -> Result<(RegionId, String), RelocateError> {
-    let why = format!(
-        "region {source} gave up {} after the snapshot, but no region in the storage took them over. \
-         Either the split did not finish, or the new region is missing from the storage",
-        describe(&route)
-    );
-    let part = part_of(&route, source, stored);
-    let known = route.region.attributes.takes_over.as_deref();
-    if known.is_none_or(|known| known.region_id != part.region_id || known.range != part.range) {
-        route.change(|common| SharedAttributes { takes_over: Some(Arc::new(part)), ..common });
-        let held_event = event::region_held(&route.node, route.id, epoch, &why);
-        leader
-            .routes()
-            .edit_routes(&[route.edit(Some(route.region.with_epoch(epoch, 0)))], vec![held_event])
-            .await?;
+) -> Result<(), RelocateError> {
+    let is_changed = |(route, _): &&(MarkedRoute, String)| {
+        leader.nodes().find_route(route.id).is_some_and(|(_, it)| it.attributes != route.region.attributes)
+    };
+    let (changed, unchanged): (Vec<_>, Vec<_>) = routes.iter().partition(is_changed);
+    for (route, why) in unchanged {
+        if !leader.recovery().status().held.contains_key(&route.id) {
+            let held = event::region_held(&route.node, route.id, route.region.epoch, why);
+            leader.writer().queue_rate_limited(held, leader.clock().now());
+        }
     }
-    Ok((route.id, why))
-}
-
-fn describe(route: &MarkedRoute) -> String {
-    format!("{} in keyspace {}", describe_range(&route.range), route.keyspace())
+    for batch in changed.chunks(leader.writer().batch_size()) {
+        let (mut edits, mut events) = (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()));
+        for (route, why) in batch {
+            let epoch = epoch.max(route.region.epoch.next());
+            edits.push(route.edit(Some(route.region.with_epoch(epoch, 0))));
+            events.push(event::region_held(&route.node, route.id, epoch, why));
+        }
+        leader.routes().edit_routes(&edits, events).await?;
+    }
+    leader.recovery().status().held.extend(routes.into_iter().map(|(route, why)| (route.id, why)));
+    Ok(())
 }
 
 /// Clears the marks of these routes, raises their epochs to at least `epoch`, and instructs their datanodes

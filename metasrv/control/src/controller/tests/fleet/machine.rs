@@ -12,7 +12,10 @@ use metasrv_core::time::{BootTime, Clock};
 use metasrv_leader::Abilities;
 use metasrv_leader::Handshake;
 use metasrv_leader::mailbox::{HeartbeatMailbox, PushedResponse};
-use metasrv_proto::admin::{FollowerSet, RegionOutcome, RequestFailures, StorageChecks, WriteHealth};
+use metasrv_proto::admin::instruction::Action;
+use metasrv_proto::admin::{
+    FollowerSet, InstructionReply, RegionOutcome, RequestFailures, StorageChecks, WriteHealth,
+};
 use metasrv_proto::meta::mailbox_message::Payload;
 use metasrv_proto::meta::{MailboxMessage, NodeInfo};
 use metasrv_tls::dial::{Connection, Network};
@@ -38,6 +41,8 @@ pub(super) struct Spec {
     pub needs_keyspace: bool,
     /// The time that a follower needs to load. `None` if the datanode does not support followers.
     pub follower_load_time: Option<Duration>,
+    /// The listing of the storage. `None` if the datanode cannot list it.
+    pub listing: Option<Vec<RegionOutcome>>,
 }
 
 impl Default for Spec {
@@ -50,6 +55,7 @@ impl Default for Spec {
             listens: true,
             needs_keyspace: false,
             follower_load_time: None,
+            listing: None,
         }
     }
 }
@@ -184,7 +190,14 @@ impl Machines {
         tokio::time::sleep(Duration::from_millis(20)).await;
         let mut running = self.running.lock();
         let Some(machine) = running.get_mut(&id).filter(|it| !it.hangs() && !it.is_frozen) else { return };
-        let Some(mut reply) = machine.datanode.execute(&instruction, self.clock.now()) else { return };
+        let reply = match (&instruction.action, &machine.spec.listing) {
+            (Some(Action::ListStoredRegions(query)), Some(listing)) => {
+                let page = listing.iter().filter(|stored| stored.region_id > query.after_region_id);
+                Some(InstructionReply { outcomes: page.cloned().collect() })
+            }
+            _ => machine.datanode.execute(&instruction, self.clock.now()),
+        };
+        let Some(mut reply) = reply else { return };
         if self.is_doomed(machine) {
             return;
         }
@@ -208,7 +221,14 @@ impl Machines {
             return;
         };
         let (fences, takes_followers) = (spec.fences, spec.follower_load_time.is_some());
-        let abilities = Abilities { fences, takes_followers, supports_ranges: true, ..Default::default() };
+        let lists_stored_regions = spec.listing.is_some();
+        let abilities = Abilities {
+            fences,
+            takes_followers,
+            lists_stored_regions,
+            supports_ranges: true,
+            ..Default::default()
+        };
         let handshake = Handshake { storage: spec.storage, abilities, ..Default::default() };
         leader.registrar().identify(&node, process, &addr, handshake, Duration::from_secs(1)).await;
         let (mut running, now) = (self.running.lock(), self.clock.now());
