@@ -2,19 +2,21 @@
 //!
 //! Syncing a file does not persist its directory entry. That needs a sync of the directory, and of each new directory's parent.
 
-use std::fs::File;
+use std::fs::{DirBuilder, File};
 use std::io::{ErrorKind, Result};
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::Path;
 
-/// Creates a directory with its missing parents, and syncs the directories above it on the same file system.
+/// Creates a directory with its missing parents, all closed to other users, and syncs the directories above it on the
+/// same file system.
 ///
-/// Directories that already existed are synced too: an earlier process may have created them and crashed.
+/// Directories that already existed keep their modes. They are synced too: an earlier process may have created them and
+/// crashed.
 ///
 /// # Errors
 /// A directory cannot be created, or the disk fails.
 pub fn create_dir_all(directory: &Path) -> Result<()> {
-    std::fs::create_dir_all(directory)?;
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     let directory = Path::new(".").join(directory).canonicalize()?;
     let device = directory.metadata()?.dev();
     for parent in directory.ancestors().skip(1) {

@@ -5,21 +5,26 @@
 //! `MANIFEST.txt`. A bundle holds no secrets, because replica settings name key files and not their contents.
 //! It does hold addresses, names and the reasons that operators gave.
 
-use std::fs;
+use std::fs::{DirBuilder, File};
+use std::io::Write as _;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use metasrv_base::clock::wall_clock_ms;
+use metasrv_base::redact::hide_hot_keys;
 use metasrv_proto::admin::{InspectReplicaResponse, ListEventsRequest, ReadLogRequest};
 use metasrv_report::text::{Timestamp, cell};
-use metasrv_settings::{build, shell};
+use metasrv_settings::{build, shell, without_secrets};
 use serde::Serialize;
 
 use crate::cli::{Format, RegionFilter};
 use crate::doctor::evidence::Evidence;
 use crate::doctor::run_checks;
 use crate::exit::{Exit, Failure};
-use crate::output::{print, print_stderr, render_json, render_list, render_pairs, render_value};
+use crate::output::{
+    print, print_stderr, private_redirection, render_json, render_list, render_pairs, render_value,
+};
 use crate::session::Session;
 use crate::{events, failover, fsck, logs, member, node, procedure, region, status};
 
@@ -117,11 +122,7 @@ pub async fn collect(
     files.add_file("fsck.json", fsck::render_check(&json_session.with_new_deadline()).await)?;
     let bundle = files.finish()?;
     print(&render_value(&bundle, |bundle, _| bundle.render(), session.format)?)?;
-    print_stderr(&format!(
-        "to pack the bundle into one file, run: tar czf {} {}",
-        shell::quote(&format!("{}.tar.gz", bundle.directory.trim_end_matches('/'))),
-        shell::quote(&bundle.directory)
-    ));
+    print_stderr(&format!("to pack the bundle into one file, run: {}", pack_command(&directory)));
     if bundle.files == 0 {
         return Err(Failure::new(
             Exit::Unreachable,
@@ -156,6 +157,14 @@ fn hosts(nodes: &str) -> String {
         .collect()
 }
 
+/// Returns the shell command that packs `directory` into an archive beside it.
+fn pack_command(directory: &Path) -> String {
+    // GNU tar reads a backslash in a name as an escape.
+    let flag = if directory.to_string_lossy().contains('\\') { " --no-unquote" } else { "" };
+    let archive = directory.components().as_path().with_added_extension("tar.gz");
+    private_redirection(&format!("tar czf -{flag} {}", shell::quote_path(directory)), &archive)
+}
+
 fn default_directory(now_ms: u64) -> PathBuf {
     let time: String = Timestamp(now_ms).format_utc().chars().filter(|c| c.is_ascii_alphanumeric()).collect();
     PathBuf::from(format!("metasrv-debug-{time}"))
@@ -170,9 +179,9 @@ struct BundleWriter {
 }
 
 impl BundleWriter {
-    /// Creates the bundle's directory. Fails if it exists, so that no other files are overwritten.
+    /// Creates the bundle's directory for its owner only. Fails if it exists, so that no other files are overwritten.
     fn create(directory: &Path) -> Result<BundleWriter, Failure> {
-        fs::create_dir(directory).map_err(|error| {
+        DirBuilder::new().mode(0o700).create(directory).map_err(|error| {
             Failure::new(
                 Exit::Failed,
                 format!("cannot create the directory {}: {error}", directory.display()),
@@ -186,7 +195,8 @@ impl BundleWriter {
     fn add_file(&mut self, file: &str, answer: Result<String, Failure>) -> Result<(), Failure> {
         let missing = match answer {
             Ok(text) => {
-                self.write(file, &text)?;
+                // An older replica names hot keys in its events, its conditions and its log.
+                self.write(file, &hide_hot_keys(&text))?;
                 None
             }
             Err(failure) => Some(failure.to_string().split_whitespace().collect::<Vec<_>>().join(" ")),
@@ -222,8 +232,13 @@ impl BundleWriter {
 
     fn write(&self, file: &str, text: &str) -> Result<(), Failure> {
         let path = self.directory.join(file);
-        let written = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&path, text));
-        written
+        let parent = path.parent().unwrap_or(&self.directory);
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(parent)
+            .and_then(|()| File::options().write(true).create(true).truncate(true).mode(0o600).open(&path))
+            .and_then(|mut file| file.write_all(text.as_bytes()))
             .map_err(|error| Failure::new(Exit::Failed, format!("cannot write {}: {error}", path.display())))
     }
 
@@ -242,7 +257,7 @@ impl BundleWriter {
             "\nThe bundle has no datanode logs, because metasrv cannot read them. Collect them from these hosts:\n",
         );
         manifest.push_str(&self.hosts);
-        manifest.push_str("\nThe bundle may contain confidential data: addresses, host and user names, reasons, split keys and hot keys.\n");
+        manifest.push_str("\nThe bundle may contain confidential data: addresses, host and user names, reasons and split keys.\n");
         self.write("MANIFEST.txt", &manifest)?;
         let missing = self.parts.iter().filter(|part| part.missing.is_some()).count();
         Ok(Bundle {
@@ -290,30 +305,12 @@ impl<'a> Settings<'a> {
             settings: settings
                 .map(|setting| Setting {
                     name: &setting.name,
-                    value: without_password(&setting.value),
+                    value: without_secrets(&setting.value),
                     source: &setting.source,
                 })
                 .collect(),
         }
     }
-}
-
-/// Masks credentials in URLs. No setting expects any, but an operator may have put a password into an
-/// address.
-fn without_password(value: &str) -> String {
-    let mut clean = String::new();
-    for (index, part) in value.split("://").enumerate() {
-        if index > 0 {
-            clean.push_str("://");
-        }
-        let end = part.find(['/', ',']).unwrap_or(part.len());
-        let (authority, rest) = part.split_at(end);
-        match authority.rsplit_once('@') {
-            Some((_, host)) if index > 0 => clean.push_str(&format!("***@{host}{rest}")),
-            _ => clean.push_str(part),
-        }
-    }
-    clean
 }
 
 /// Converts a name chosen by a replica into a safe file name.
@@ -328,6 +325,10 @@ fn file_name(name: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt as _;
+    use std::process::Command;
+
     use super::*;
 
     #[test]
@@ -362,13 +363,24 @@ mod tests {
 
     #[test]
     fn no_password_leaves() {
-        for (value, clean) in [
-            ("http://a:1,http://u:p@b:2/x", "http://a:1,http://***@b:2/x"),
-            ("https://u@h", "https://***@h"),
-            ("/etc/key@home.pem", "/etc/key@home.pem"),
-            ("5s", "5s"),
-        ] {
-            assert_eq!(without_password(value), clean);
+        let mut replica = InspectReplicaResponse::default();
+        replica.settings.resize_with(1, Default::default);
+        replica.settings[0].value = "http://a:1,http://user:se/cret@b:2/x".to_owned();
+        assert_eq!(Settings::from_response(&replica).settings[0].value, "http://a:1,http://…@b:2/x");
+    }
+
+    #[test]
+    fn the_offered_command_packs_any_directory_into_a_new_private_file() {
+        let above = tempfile::tempdir().unwrap();
+        for name in ["-my bundle", "-", "host:file", "it's $HOME", "a\\nb", "two\nlines", "~", "*", "slash/"]
+        {
+            fs::create_dir(above.path().join(name)).unwrap();
+            let script = format!("umask 0; {}", pack_command(Path::new(name)));
+            let pack = || Command::new("sh").args(["-c", &script]).current_dir(&above).output().unwrap();
+            assert!(pack().status.success(), "{script}");
+            let archive = above.path().join(format!("{}.tar.gz", name.trim_end_matches('/')));
+            assert_eq!(archive.metadata().unwrap().permissions().mode() & 0o077, 0, "{script}");
+            assert!(!pack().status.success(), "{script} overwrites a file");
         }
     }
 

@@ -1,6 +1,7 @@
 //! Writes data to stdout in the requested format, and messages to stderr.
 
 use std::io::{ErrorKind, Write};
+use std::path::Path;
 
 use metasrv_base::clock::wall_clock_ms;
 use metasrv_report::table::Format;
@@ -8,12 +9,14 @@ pub use metasrv_report::table::{
     Column, Row, Visibility, render_aligned, render_pairs, render_table, row_details,
 };
 use metasrv_report::terminal;
-use metasrv_report::text::{cell, escape_except, is_invisible};
+use metasrv_report::text::cell;
+use metasrv_settings::escape::{escape_except, escape_json};
 use serde::Serialize;
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
 use crate::exit::{Exit, Failure};
+use crate::watch::CLEAR_SCREEN;
 
 /// Prints rows as a table, a JSON array, or one JSON object per line.
 pub fn print_list<R: Row>(rows: &[R], format: Format) -> Result<(), Failure> {
@@ -59,25 +62,8 @@ pub fn render_json<D: Serialize>(value: &D, format: Format) -> Result<String, Fa
         Format::Jsonl => serde_json::to_string(value),
         _ => serde_json::to_string_pretty(value),
     };
-    text.map(|text| escape_json(text) + "\n")
+    text.map(|text| escape_json(&text) + "\n")
         .map_err(|error| Failure::new(Exit::Failed, format!("cannot encode the response as JSON: {error}")))
-}
-
-/// Replaces invisible characters with JSON escapes, which serde writes only for ASCII. The value is unchanged.
-fn escape_json(json: String) -> String {
-    let needs_escape = |character: char| character > '~' && is_invisible(character);
-    if !json.contains(needs_escape) {
-        return json;
-    }
-    let mut escaped = String::with_capacity(json.len());
-    for character in json.chars() {
-        if needs_escape(character) {
-            escaped.extend(character.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")));
-        } else {
-            escaped.push(character);
-        }
-    }
-    escaped
 }
 
 /// Writes data to stdout. A closed pipe, as with `| head`, is not an error.
@@ -87,9 +73,9 @@ pub fn print(text: &str) -> Result<(), Failure> {
 
 /// Writes data to stdout, and returns false if the reader has closed the pipe.
 pub fn print_or_closed(text: &str) -> Result<bool, Failure> {
-    // Colours and `--watch` need the escape character. `cell` has removed it from untrusted text.
-    let escaped = terminal::is_terminal().then(|| escape_except(text, &['\n', '\t', '\u{1b}']));
-    let text = escaped.as_deref().unwrap_or(text);
+    let screen = text.strip_prefix(CLEAR_SCREEN).filter(|_| terminal::is_terminal());
+    let text = screen
+        .map_or_else(|| terminal::escape(text), |rest| CLEAR_SCREEN.to_owned() + &terminal::escape(rest));
     let mut stdout = std::io::stdout().lock();
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
@@ -129,6 +115,11 @@ fn render_rows<R: Row>(rows: &[R], format: Format, now_ms: u64) -> Result<String
         Format::Jsonl => rows.iter().map(|row| render_json(row, format)).collect(),
         Format::Table | Format::Wide => Ok(render_table(rows, format, now_ms)),
     }
+}
+
+/// Returns a shell command that writes the output of `command` to a new file, which is closed to other users.
+pub fn private_redirection(command: &str, file: &Path) -> String {
+    format!("(umask 077; set -C; {command} > {})", metasrv_settings::shell::quote_path(file))
 }
 
 #[cfg(test)]

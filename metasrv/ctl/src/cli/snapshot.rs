@@ -14,13 +14,21 @@ use super::value;
 pub enum SnapshotCommand {
     /// Save all stored metadata, read at one revision, to a file
     Save {
-        /// The snapshot file, or `-` for stdout. An existing file is replaced once the new one is complete
+        /// The snapshot file, or `-` for stdout. An existing file is replaced only if it is an earlier snapshot of the
+        /// same installation
         #[arg(value_name = "FILE")]
         file: PathBuf,
+        /// Replace the existing file, whatever it holds
+        #[arg(long)]
+        replace: bool,
         /// For a timer: save nothing if the store has never had a node or a region, and exit with 5 if the other
         /// snapshots in the file's directory are of another installation, as after etcd has lost its data
         #[arg(long)]
         scheduled: bool,
+        /// After saving, delete the earlier snapshots of this installation that are older than this. Only files in the
+        /// same directory count, and only if their names differ from FILE in nothing but digits
+        #[arg(long, value_name = "DURATION", requires = "scheduled", value_parser = value::parse_age)]
+        keep: Option<Duration>,
         /// The metadata store to read.
         #[command(flatten)]
         store: StoreFlags,
@@ -39,9 +47,9 @@ pub enum SnapshotCommand {
     Restore(Box<Restore>),
     /// Confirm a restore: unblock the keys that it blocked, and clear the warnings about it
     ///
-    /// After a restore, the leader blocks a key if a split moved the key to a region that is missing from the
-    /// storage. Once you confirm, the key is served with its value from before the split. Any writes to the
-    /// key since the split are lost.
+    /// After a restore, the leader blocks a key if the storage does not show which region has its newest
+    /// value. Once you confirm, the key is served by its last known region. If a split or merge has moved the
+    /// key since, the writes after that are lost.
     Confirm {
         /// List the blocked keys and the warnings, and change nothing
         #[arg(long = "dry-run")]

@@ -11,29 +11,39 @@ pub mod restore;
 mod series;
 
 use std::io::{Read as _, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use metasrv_base::clock::wall_clock_ms;
 use metasrv_base::config::setting::StoreFlags;
 use metasrv_base::format::format_count;
-use metasrv_settings::shell::quote;
+use metasrv_settings::shell::quote_path;
 use metasrv_store::snapshot::file::{self, Digest, FileError};
 use metasrv_store::snapshot::{Snapshot, TakeError, latest};
 
 use crate::cli::{Format, GlobalArgs, SnapshotCommand};
 use crate::exit::{Exit, Failure};
-use crate::output::{print, print_stderr, render_value};
+use crate::output::{print, print_stderr, private_redirection, render_value};
 use crate::store::{self, IfMissing};
 use contents::SnapshotSummary;
 
 /// The file name that stands for stdout or stdin.
 const STDIO: &str = "-";
 
+/// The arguments of `snapshot save`.
+struct Save {
+    file: PathBuf,
+    replace: bool,
+    scheduled: bool,
+    keep: Option<Duration>,
+    store: StoreFlags,
+}
+
 /// Runs a `snapshot` subcommand.
 pub async fn run(command: SnapshotCommand, global: &GlobalArgs) -> Result<(), Failure> {
     match command {
-        SnapshotCommand::Save { file, scheduled, store } => {
-            save(&file, scheduled, &store, global.output).await
+        SnapshotCommand::Save { file, replace, scheduled, keep, store } => {
+            save(&Save { file, replace, scheduled, keep, store }, global.output).await
         }
         SnapshotCommand::Confirm { list_only, why } => confirm::run(global, why.reason, list_only).await,
         SnapshotCommand::Show { file } => show(&file, global.output),
@@ -41,8 +51,12 @@ pub async fn run(command: SnapshotCommand, global: &GlobalArgs) -> Result<(), Fa
     }
 }
 
-async fn save(path: &Path, is_scheduled: bool, flags: &StoreFlags, format: Format) -> Result<(), Failure> {
-    let opened = store::open(flags, IfMissing::Fail).await?;
+async fn save(args: &Save, format: Format) -> Result<(), Failure> {
+    let path = args.file.as_path();
+    if path == Path::new(STDIO) && args.keep.is_some() {
+        return Err(Failure::new(Exit::Usage, "--keep needs a file, not standard output"));
+    }
+    let opened = store::open(&args.store, IfMissing::Fail).await?;
     print_stderr(&format!("reading all records under {} at one revision", opened.prefix));
     let taken = Snapshot::take(opened.store.as_ref(), &opened.prefix, &opened.source).await;
     let snapshot = taken.map_err(|error| match error {
@@ -53,7 +67,7 @@ async fn save(path: &Path, is_scheduled: bool, flags: &StoreFlags, format: Forma
             "Finish the restore first: run `metactl snapshot restore` again with the same file.",
         ),
     })?;
-    if is_scheduled && !series::is_worth_saving(path, &snapshot)? {
+    if args.scheduled && !series::is_worth_saving(path, &snapshot)? {
         print_stderr("nothing was saved, because the installation has never had a node or a region");
         return Ok(());
     }
@@ -61,7 +75,7 @@ async fn save(path: &Path, is_scheduled: bool, flags: &StoreFlags, format: Forma
         write_to_stdout(&snapshot)?;
         "standard output".to_owned()
     } else {
-        write_to_file(path, &snapshot, format)?;
+        write_to_file(args, &snapshot, format)?;
         std::path::absolute(path).as_deref().unwrap_or(path).display().to_string()
     };
     let place = format!("{file} on {}", rustix::system::uname().nodename().to_string_lossy());
@@ -73,14 +87,44 @@ async fn save(path: &Path, is_scheduled: bool, flags: &StoreFlags, format: Forma
     Ok(())
 }
 
-fn write_to_file(path: &Path, snapshot: &Snapshot, format: Format) -> Result<(), Failure> {
+fn write_to_file(args: &Save, snapshot: &Snapshot, format: Format) -> Result<(), Failure> {
+    let path = args.file.as_path();
+    let exists = check_target(path, snapshot, args.replace)?;
     print_stderr(&format!(
         "writing {} to {}, then verifying the file",
         format_count(snapshot.records.len(), "record"),
         path.display()
     ));
-    let (bytes, digest) = file::write(path, snapshot).map_err(file_failure)?;
-    print_summary(&SnapshotSummary::from_snapshot(path, snapshot, bytes, &digest), format)
+    let (bytes, digest) = file::write(path, snapshot, exists).map_err(file_failure)?;
+    print_summary(&SnapshotSummary::from_snapshot(path, snapshot, bytes, &digest), format)?;
+    args.keep.map_or(Ok(()), |keep| series::delete_expired(path, snapshot, keep))
+}
+
+/// Returns whether `path` exists. Fails if `snapshot` may not replace it.
+fn check_target(path: &Path, snapshot: &Snapshot, is_forced: bool) -> Result<bool, Failure> {
+    // The write reports a path that cannot be reached.
+    let Ok(existing) = path.symlink_metadata() else { return Ok(false) };
+    let refusal = |why: &str| {
+        Failure::new(Exit::Refused, format!("nothing was saved, because {} exists: {why}", path.display()))
+    };
+    if !existing.is_file() {
+        let why = if existing.is_symlink() { "it is a symbolic link" } else { "it is not a regular file" };
+        return Err(refusal(why).with_advice("Name a file, or pass - for standard output."));
+    }
+    if is_forced {
+        return Ok(true);
+    }
+    match file::read(path).map(|(earlier, _)| snapshot.header.check_supersedes(&earlier.header)) {
+        Ok(Ok(())) => Ok(true),
+        Ok(Err(why)) => Err(refusal(&why.to_string()).with_advice(
+            "If the store has lost data, you need that file for `metactl snapshot restore`. Choose another name, or add \
+             --replace to overwrite it.",
+        )),
+        Err(FileError::Damaged { why, .. }) => {
+            Err(refusal(&why).with_advice("Choose another name, or add --replace to overwrite it."))
+        }
+        Err(error) => Err(file_failure(error)),
+    }
 }
 
 /// Writes a snapshot to stdout, and its summary to stderr.
@@ -166,6 +210,9 @@ fn repair_advice(path: &Path, filter: &str) -> String {
     if path == Path::new(STDIO) {
         return format!("Nothing was changed. Pipe the input through `{filter}`.");
     }
-    let (file, repaired) = (path.display().to_string(), quote(&format!("{}.fixed", path.display())));
-    format!("Nothing was changed. Run `cat {} | {filter} > {repaired}`, then use that file.", quote(&file))
+    let repair = private_redirection(
+        &format!("cat {} | {filter}", quote_path(path)),
+        &path.with_added_extension("fixed"),
+    );
+    format!("Nothing was changed. Run `{repair}`, then use that file.")
 }

@@ -7,7 +7,7 @@ use metasrv_base::actor::{self, Actor};
 use metasrv_base::clock::SystemClock;
 use metasrv_base::format::{format_count, format_list};
 use metasrv_report::text::{Timestamp, cell};
-use metasrv_settings::shell::quote;
+use metasrv_settings::shell::quote_path;
 use metasrv_store::snapshot::changes::{self, ChangedKeyspace};
 use metasrv_store::snapshot::file::hex;
 use metasrv_store::snapshot::restore::{Progress, Restore, RestoreError, RestoreSummary};
@@ -16,7 +16,7 @@ use metasrv_store::store::Page;
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use super::read;
+use super::{STDIO, read};
 use crate::cli::{Format, GlobalArgs, Restore as RestoreArgs};
 use crate::exit::{Exit, Failure};
 use crate::output::{print, print_stderr, render_aligned, render_pairs, render_value};
@@ -215,7 +215,7 @@ pub async fn restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Fail
         let what = format!("nothing was changed: the records in {file} are inconsistent: {findings}");
         return Err(Failure::new(Exit::Unhealthy, what).with_advice(format!(
             "`metactl snapshot show {}` lists the findings. Use another file, or add --accept-findings.",
-            quote(&file)
+            if file == STDIO { file } else { quote_path(&args.file) }
         )));
     }
     let opened = store::open(&args.store, IfMissing::Create).await?;

@@ -1,20 +1,23 @@
-//! Guards the series of snapshots that a timer saves.
+//! Guards the series of snapshots that a timer saves, and deletes its old files.
 //!
 //! Replicas that restart after etcd has lost its data create a new installation. Its snapshot would be the newest one,
-//! which operators restore, and the expiry of old files would delete the good ones.
+//! which operators restore.
 
+use std::ffi::OsStr;
 use std::path::Path;
+use std::time::Duration;
 
 use metasrv_store::snapshot::{Snapshot, file};
 
 use crate::exit::{Exit, Failure};
+use crate::output::print_stderr;
 
 /// Returns whether a timer should save `snapshot` as `path`. Fails if it would follow the snapshots of another installation.
 pub fn is_worth_saving(path: &Path, snapshot: &Snapshot) -> Result<bool, Failure> {
     if snapshot.is_requested_installation() {
         return Ok(true);
     }
-    let directory = path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let directory = file::directory_of(path);
     let own = snapshot.header.installation;
     if let Some(earlier) =
         newest_with_regions(directory).map(|it| it.header.installation).filter(|id| *id != own)
@@ -30,6 +33,38 @@ pub fn is_worth_saving(path: &Path, snapshot: &Snapshot) -> Result<bool, Failure
         ));
     }
     Ok(has_had_regions(snapshot) || snapshot.header.count("node") > 0)
+}
+
+/// Deletes the files of the series of `path` that are older than `keep`, and that `snapshot` supersedes.
+pub fn delete_expired(path: &Path, snapshot: &Snapshot, keep: Duration) -> Result<(), Failure> {
+    let failure = |path: &Path, error| {
+        let what =
+            format!("the snapshot is saved, but old ones cannot be deleted: {}: {error}", path.display());
+        Failure::new(Exit::Failed, what)
+    };
+    let (directory, name) = (file::directory_of(path), path.file_name().unwrap_or_default());
+    for entry in directory.read_dir().map_err(|error| failure(directory, error))?.flatten() {
+        let age =
+            entry.metadata().ok().filter(|it| it.is_file()).and_then(|it| it.modified().ok()?.elapsed().ok());
+        if age.is_some_and(|age| age >= keep)
+            && differs_only_in_digits(&entry.file_name(), name)
+            && file::read(&entry.path())
+                .is_ok_and(|(old, _)| snapshot.header.check_supersedes(&old.header).is_ok())
+        {
+            std::fs::remove_file(entry.path()).map_err(|error| failure(&entry.path(), error))?;
+            print_stderr(&format!("deleted {}", entry.path().display()));
+        }
+    }
+    Ok(())
+}
+
+fn differs_only_in_digits(one: &OsStr, other: &OsStr) -> bool {
+    let pattern = |name: &OsStr| {
+        Vec::from_iter(
+            name.as_encoded_bytes().iter().map(|byte| if byte.is_ascii_digit() { b'0' } else { *byte }),
+        )
+    };
+    one != other && pattern(one) == pattern(other)
 }
 
 fn has_had_regions(snapshot: &Snapshot) -> bool {

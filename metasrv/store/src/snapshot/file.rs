@@ -19,13 +19,14 @@
 mod diagnosis;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use metasrv_base::durable;
 use ring::digest::{Context, SHA256};
+use tempfile::NamedTempFile;
 
 use super::floors::HighWaterMarks;
 use super::{Header, SavedRecord, Snapshot};
@@ -168,39 +169,37 @@ pub fn decode(bytes: &[u8]) -> Result<(Snapshot, Digest), String> {
     Ok((Snapshot { header, records }, digest))
 }
 
-/// Writes a snapshot to `path` atomically. Returns the file's length and checksum.
+/// Writes a snapshot to `path` atomically, for its owner only. Returns the file's length and checksum.
 ///
 /// # Errors
-/// [`FileError`]. An existing file at `path` stays intact, unless only the final sync of the directory fails.
-pub fn write(path: &Path, snapshot: &Snapshot) -> Result<(u64, Digest), FileError> {
+/// [`FileError`], also if `path` exists and `may_replace` is false. An existing file stays intact, unless only the final
+/// sync of the directory fails.
+pub fn write(path: &Path, snapshot: &Snapshot, may_replace: bool) -> Result<(u64, Digest), FileError> {
     let failed = |what| move |source| FileError::Io { path: path.to_owned(), what, source };
     let (bytes, digest) = encode(snapshot);
-    let name =
-        path.file_name().ok_or_else(|| failed("write the file")(io::ErrorKind::IsADirectory.into()))?;
-    let beside = path.with_file_name(format!(".{}.{}.new", name.to_string_lossy(), std::process::id()));
-    let written = (|| {
-        let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
+    let staged = NamedTempFile::new_in(directory_of(path)).and_then(|mut file| {
         file.write_all(&bytes)?;
-        file.sync_all()?;
-        fs::read(&beside)
-    })();
-    let put = written.map_err(failed("write the file")).and_then(|back| match back == bytes {
-        true => fs::rename(&beside, path).map_err(failed("rename the temporary file")),
-        false => Err(FileError::Damaged {
+        file.as_file().sync_all()?;
+        Ok((fs::read(file.path())?, file))
+    });
+    let (read_back, file) = staged.map_err(failed("write the file"))?;
+    if read_back != bytes {
+        return Err(FileError::Damaged {
             path: path.to_owned(),
             why: "the file reads back differently than it was written, which suggests a faulty disk"
                 .to_owned(),
             filter: None,
-        }),
-    });
-    if let Err(error) = put {
-        // Remove the temporary file, which no other process uses.
-        let _ = fs::remove_file(&beside);
-        return Err(error);
+        });
     }
-    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed("sync the directory"))?;
+    let renamed = if may_replace { file.persist(path) } else { file.persist_noclobber(path) };
+    renamed.map_err(io::Error::from).map_err(failed("rename the temporary file"))?;
+    durable::sync_dir(directory_of(path)).map_err(failed("sync the directory"))?;
     Ok((u64::try_from(bytes.len()).unwrap_or(u64::MAX), digest))
+}
+
+/// Returns the directory that holds the snapshot file at `path`.
+pub fn directory_of(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// Reads a snapshot file, and verifies its checksum.

@@ -20,10 +20,11 @@ use std::collections::BTreeMap;
 
 use metasrv_base::clock::wall_clock_ms;
 use metasrv_core::id::Term;
+use metasrv_core::recovery::RESTORE_TERM_MARGIN;
 use metasrv_proto::admin::{CheckStoreResponse, InstallationRecord, RouteRecord};
 
 use crate::schema::keys::Keys;
-use crate::schema::record;
+use crate::schema::{event, record};
 use crate::store::{Page, Record, Store, StoreError};
 use floors::HighWaterMarks;
 
@@ -33,7 +34,7 @@ use floors::HighWaterMarks;
 pub struct SavedRecord {
     /// The part of the key after `PREFIX/v1/`.
     pub key: String,
-    /// The record's value, exactly as stored.
+    /// The record's value as stored, except that no event names a hot key.
     pub value: Vec<u8>,
 }
 
@@ -68,6 +69,44 @@ impl Header {
     pub fn count(&self, part: &str) -> u64 {
         self.counts.get(part).copied().unwrap_or_default()
     }
+
+    /// Checks that this snapshot makes the `earlier` one obsolete, because it is the same installation in a later state.
+    ///
+    /// # Errors
+    /// [`NotSuperseded`] if `earlier` may hold metadata that an accident has taken from the store.
+    pub fn check_supersedes(&self, earlier: &Header) -> Result<(), NotSuperseded> {
+        if self.installation != earlier.installation || self.installation == 0 {
+            return Err(NotSuperseded::OtherInstallation {
+                saved: earlier.installation,
+                stored: self.installation,
+            });
+        }
+        let (now, then) = (self.high_water_marks, earlier.high_water_marks);
+        // A restore into an erased store starts the revisions again.
+        let was_restored = now.term >= then.term.saturating_add(RESTORE_TERM_MARGIN);
+        let lacks_revisions =
+            self.source == earlier.source && self.revision < earlier.revision && !was_restored;
+        if now.term < then.term || now.region < then.region || lacks_revisions {
+            return Err(NotSuperseded::LaterState);
+        }
+        Ok(())
+    }
+}
+
+/// The reason why a new snapshot does not make an earlier one obsolete.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum NotSuperseded {
+    /// The snapshots are not known to be of one installation.
+    #[error("it is a snapshot of installation {saved:016x}, but the store holds {stored:016x}")]
+    OtherInstallation {
+        /// Id of the installation in the earlier snapshot.
+        saved: u64,
+        /// Id of the installation in the new snapshot.
+        stored: u64,
+    },
+    /// The store has gone back since the earlier snapshot.
+    #[error("it has a later state of this installation than the store has")]
+    LaterState,
 }
 
 /// All records of an installation at one store revision.
@@ -162,7 +201,9 @@ impl Snapshot {
 fn to_saved_record(keys: &Keys, record: &Record) -> Option<SavedRecord> {
     let key = record.key.strip_prefix(&keys.all())?;
     let is_state = !key.starts_with(ELECTION) && record.key != keys.restore_mark();
-    is_state.then(|| SavedRecord { key: key.to_owned(), value: record.value.clone() })
+    let is_history = record.key.starts_with(&keys.timeline());
+    let value = if is_history { event::without_hot_keys(record) } else { record.value.clone() };
+    is_state.then(|| SavedRecord { key: key.to_owned(), value })
 }
 
 /// Prefix of the election keys, relative to the installation's root.

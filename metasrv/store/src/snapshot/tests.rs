@@ -35,6 +35,32 @@ async fn a_snapshot_has_everything_under_its_prefix_but_candidates() {
     assert_eq!(Snapshot::take(&store, "/m", "memory").await, Err(TakeError::Restoring));
 }
 
+#[test]
+fn only_a_later_state_of_the_same_installation_supersedes_a_snapshot() {
+    let header = |installation, source: &str, revision, term, region| Header {
+        installation,
+        source: source.to_owned(),
+        revision,
+        high_water_marks: HighWaterMarks { term, epoch: 1, region },
+        ..Header::default()
+    };
+    let earlier = header(7, "etcd", 100, 5, 20);
+    let later_state = Err(NotSuperseded::LaterState);
+    for (new, expected) in [
+        (earlier.clone(), Ok(())),
+        (header(7, "etcd", 101, 6, 21), Ok(())),
+        (header(7, "other etcd", 3, 6, 20), Ok(())),
+        (header(7, "etcd", 3, 5 + RESTORE_TERM_MARGIN, 21), Ok(())),
+        (header(7, "etcd", 99, 6, 20), later_state),
+        (header(7, "etcd", 101, 4, 20), later_state),
+        (header(7, "etcd", 101, 6, 19), later_state),
+        (header(8, "etcd", 101, 6, 21), Err(NotSuperseded::OtherInstallation { saved: 7, stored: 8 })),
+    ] {
+        assert_eq!(new.check_supersedes(&earlier), expected, "{new:?}");
+    }
+    assert!(Header::default().check_supersedes(&Header::default()).is_err(), "0 identifies nothing");
+}
+
 /// Restores a snapshot over a store whose placements have changed since.
 #[tokio::test(start_paused = true)]
 async fn a_restore_brings_back_the_saved_placements_and_deletes_newer_ones() {

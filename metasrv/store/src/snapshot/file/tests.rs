@@ -131,13 +131,15 @@ fn a_file_takes_its_place_whole_and_for_its_owner_alone() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("a.snapshot");
     fs::write(&path, "before").expect("it can be written");
-    let (length, digest) = write(&path, &sample()).expect("it is written");
+    write(&path, &sample(), false).expect_err("the file exists");
+    assert_eq!(fs::read(&path).expect("it is there"), b"before");
+    let (length, digest) = write(&path, &sample(), true).expect("it is written");
     assert_eq!(read(&path).expect("it is read"), (sample(), digest));
     let metadata = fs::metadata(&path).expect("it is there");
     assert_eq!((metadata.len(), metadata.permissions().mode() & 0o777), (length, 0o600));
     assert_eq!(fs::read_dir(directory.path()).expect("a list").count(), 1, "nothing stays beside it");
     let nowhere = directory.path().join("no/such/a.snapshot");
-    let error = write(&nowhere, &sample()).expect_err("there is no directory").to_string();
+    let error = write(&nowhere, &sample(), false).expect_err("there is no directory").to_string();
     assert!(error.contains("no/such/a.snapshot") && error.contains("No such file"), "{error}");
     assert!(read(&nowhere).is_err());
 }

@@ -3,6 +3,7 @@
 use std::fs::{File, OpenOptions};
 use std::io::ErrorKind;
 use std::ops::Bound;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,9 +30,10 @@ struct LockedFileInner {
 }
 
 impl LockedFile {
-    /// Opens the file at `path`, creating it if needed.
+    /// Opens the file at `path`, creating it for its owner only if needed.
     pub fn open(path: &Path) -> Result<LockedFile, StoreError> {
-        let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path);
+        let opened =
+            OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path);
         let opened = opened.and_then(|file| Ok((file.try_clone()?, file)));
         let (again, file) = opened.map_err(|error| to_store_error("open", redb::Error::Io(error)))?;
         Ok(LockedFile::from_backend(Box::new(FileBackend::new(file)), Some(again)))
