@@ -13,8 +13,8 @@ use crate::wait::eventually;
 /// A quota of the etcd of a test: little enough to be filled in a moment, room enough for what a test stores.
 pub const QUOTA: [&str; 2] = ["--quota-backend-bytes", "4194304"];
 
-/// What fills it. Outside every prefix that a cluster has.
-const FILLER: &str = "/filler";
+/// The key that fills etcd. It is that of another installation, so `metactl etcd reclaim-space` needs no confirmation.
+const FILLER: &str = "/filler/v1/installation";
 
 /// Defragmenting takes milliseconds; a loaded machine takes longer.
 const LIMIT: Duration = Duration::from_secs(20);

@@ -9,7 +9,7 @@ use serde::Serialize;
 use crate::cli::{EtcdCommand, Format};
 use crate::exit::{Exit, Failure};
 use crate::output::{Column, Row, Visibility, print, print_warnings, render_table, render_value};
-use crate::store;
+use crate::{confirm, store};
 
 /// The output of `metactl etcd reclaim-space`. The JSON field names are stable.
 #[derive(Serialize)]
@@ -77,16 +77,19 @@ impl ReclaimPage {
 
 /// Runs an `etcd` subcommand.
 pub async fn run(command: EtcdCommand, format: Format) -> Result<(), Failure> {
-    let EtcdCommand::ReclaimSpace(flags) = command;
-    let members = store::etcd_members(&flags).await?;
-    let reclaimed = maintenance::reclaim_space(&members).await.map_err(|error| match error {
-        StoreError::Refused { .. } => Failure::new(Exit::Refused, error.to_string()).with_advice(
-            "Maintenance needs etcd's root role. Pass such a user in --etcd-user and --etcd-password-file.",
-        ),
-        StoreError::OutOfSpace => Failure::new(Exit::Refused, "etcd is still full: its live data exceeds its quota".to_owned())
-            .with_advice("Restart etcd with a higher --quota-backend-bytes, or delete keys of its other users. Then run this command again."),
-        error => store::store_failure(error),
-    })?;
+    let EtcdCommand::ReclaimSpace { yes, store } = command;
+    let members = store::etcd_members(&store).await?;
+    if !yes && let Some(key) = maintenance::find_foreign_key(&members).await.map_err(maintenance_failure)? {
+        let question = format!(
+            "etcd has keys of another application, such as {key:?}. Discard their old revisions too, and pause each \
+             member in turn?"
+        );
+        if !confirm::can_prompt() {
+            return Err(confirm::needs_yes_flag(&question));
+        }
+        confirm::prompt(&question)?;
+    }
+    let reclaimed = maintenance::reclaim_space(&members).await.map_err(maintenance_failure)?;
     if reclaimed.skipped_members > 0 {
         let skipped = format_count(reclaimed.skipped_members, "etcd member");
         print_warnings(&[format!(
@@ -94,4 +97,15 @@ pub async fn run(command: EtcdCommand, format: Format) -> Result<(), Failure> {
         )]);
     }
     print(&render_value(&ReclaimPage::from(reclaimed), |page, now| page.render(format, now), format)?)
+}
+
+fn maintenance_failure(error: StoreError) -> Failure {
+    match error {
+        StoreError::Refused { .. } => Failure::new(Exit::Refused, error.to_string()).with_advice(
+            "Maintenance needs etcd's root role. Pass such a user in --etcd-user and --etcd-password-file.",
+        ),
+        StoreError::OutOfSpace => Failure::new(Exit::Refused, "etcd is still full: its live data exceeds its quota".to_owned())
+            .with_advice("Restart etcd with a higher --quota-backend-bytes, or delete keys of its other users. Then run this command again."),
+        error => store::store_failure(error),
+    }
 }

@@ -8,7 +8,14 @@ use metasrv_base::config::setting::StoreFlags;
 pub enum EtcdCommand {
     /// Compact etcd, defragment its members one at a time, and clear its out-of-space alarm
     ///
-    /// This discards the old revisions of all keys in etcd, including those of other applications. Current values
-    /// are kept.
-    ReclaimSpace(Box<StoreFlags>),
+    /// This discards the old revisions of all keys in etcd, and keeps their current values. If etcd has keys of another
+    /// application, the command asks first.
+    ReclaimSpace {
+        /// Skip the confirmation prompt
+        #[arg(long)]
+        yes: bool,
+        /// The etcd to work on.
+        #[command(flatten)]
+        store: Box<StoreFlags>,
+    },
 }

@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
-use etcd_client::{AlarmAction, AlarmOptions, AlarmType, Client, CompactionOptions, StatusResponse};
+use etcd_client::{
+    AlarmAction, AlarmOptions, AlarmType, Client, CompactionOptions, GetOptions, StatusResponse,
+};
 
-use super::connection::{CALL_TIMEOUT, EtcdConnection, Members};
+use super::connection::{CALL_TIMEOUT, EtcdConnection, Members, kv};
+use crate::schema::keys::{BACKUP_NOTES, Keys};
 use crate::store::StoreError;
 
 /// Deadline of the compaction, and of each defragmentation. Both take under a minute at etcd's largest recommended
@@ -36,6 +39,35 @@ pub struct ReclaimedMember {
     pub bytes_before: u64,
     /// Size in bytes after the defragmentation.
     pub bytes_after: u64,
+}
+
+/// Returns the first key in etcd that belongs to no installation of metasrv, whatever its prefix.
+///
+/// # Errors
+/// etcd cannot be read.
+pub async fn find_foreign_key(members: &Members) -> Result<Option<String>, StoreError> {
+    let connection = EtcdConnection::new(members)?;
+    let mut cursor = "\0".to_owned();
+    loop {
+        let from = cursor.as_str();
+        let options = || Some(GetOptions::new().with_from_key().with_keys_only().with_limit(1));
+        let read = |client: Client| async move { kv(&client).get(from, options()).await };
+        let response = connection.call_with_retry("get", CALL_TIMEOUT, read).await?;
+        let Some(first) = response.kvs().first() else { return Ok(None) };
+        match first.key_str().ok().and_then(own_directory) {
+            // `0` is the character after `/`, so the next read skips the whole directory.
+            Some(directory) => cursor = format!("{directory}0"),
+            None => return Ok(Some(String::from_utf8_lossy(first.key()).into_owned())),
+        }
+    }
+}
+
+/// Returns the directory of an installation's records or of its notes of backups, if `key` is one of those.
+fn own_directory(key: &str) -> Option<String> {
+    let records = Keys::containing(key).filter(|keys| keys.contains(key)).map(|keys| keys.all());
+    let notes =
+        || key.find(BACKUP_NOTES).and_then(|at| key.get(..at + BACKUP_NOTES.len())).map(str::to_owned);
+    Some(records.or_else(notes)?.strip_suffix('/')?.to_owned())
 }
 
 /// Compacts etcd up to its current revision, defragments the members, and clears the `NOSPACE` alarms. Safe to

@@ -8,6 +8,9 @@ use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId, Role, Term};
 use metasrv_core::keyspace::check_name;
 use metasrv_core::procedure::ProcedureId;
 
+/// The directory, directly below an installation's prefix, of the notes of its latest backups.
+pub(crate) const BACKUP_NOTES: &str = "/latest-backup/";
+
 /// Builds and parses the store keys of one installation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Keys {

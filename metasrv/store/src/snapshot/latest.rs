@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use metasrv_base::clock::wall_clock_ms;
 use metasrv_proto::admin::BackupRecord;
 
-use crate::schema::keys::Keys;
+use crate::schema::keys::{BACKUP_NOTES, Keys};
 use crate::schema::record;
 use crate::store::{Change, Store, StoreError, Txn};
 
@@ -16,7 +16,7 @@ use crate::store::{Change, Store, StoreError, Txn};
 const MAX_STORAGES: usize = 64;
 
 fn prefix(keys: &Keys) -> String {
-    format!("{}/latest-backup/", keys.prefix())
+    format!("{}{BACKUP_NOTES}", keys.prefix())
 }
 
 fn key(keys: &Keys, storage: &str) -> String {
