@@ -184,8 +184,9 @@ impl KeyValueService {
         let result = match self.regions.read_timeout() {
             None => confirmed.await,
             Some(limit) => tokio::time::timeout(limit, confirmed).await.unwrap_or_else(|_| {
-                let cause = self.regions.outage().unwrap_or_else(|| "the bucket is slow".to_owned());
-                Err(Status::unavailable(format!("the read did not finish within {limit:?}: {cause}")))
+                Err(Status::unavailable(format!(
+                    "the read did not finish within {limit:?}, because the bucket is slow or unavailable"
+                )))
             }),
         };
         request.finish(&result);
