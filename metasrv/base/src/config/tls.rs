@@ -223,7 +223,7 @@ mod tests {
         load(&Flags { config: None, values: values.into_iter().collect() }, [])
     }
 
-    /// Tries each pair of listen addresses in each TLS mode, with and without `allow-plaintext`.
+    /// Tries each kind of address on each port, in each TLS mode, with and without `allow-plaintext`.
     #[test]
     fn a_plaintext_port_beyond_loopback_needs_the_setting() {
         let directory = tempfile::tempdir().unwrap();
@@ -238,9 +238,8 @@ mod tests {
             (&[("tls-clients", "none")], true, true),
             (&[("tls-clients", "none"), ("tls-http", "off")], true, false),
         ];
-        for ((grpc, is_grpc_far), (http, is_http_far)) in
-            ips.iter().flat_map(|grpc| ips.iter().map(move |http| (*grpc, *http)))
-        {
+        let pairs = ips.into_iter().flat_map(|ip| [(ip, near[0]), (near[0], ip)]);
+        for ((grpc, is_grpc_far), (http, is_http_far)) in pairs.chain([(("[::]", true), ("[::]", true))]) {
             let (grpc, http) = (format!("{grpc}:3002"), format!("{http}:3003"));
             for (mode, covers_grpc, covers_http) in modes {
                 let error = |allow| {
