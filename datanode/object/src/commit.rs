@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::bucket::LogWrite;
 use crate::engine::{Engine, MAX_L0_TABLES, fresh_path};
-use crate::error::Error;
+use crate::error::{Error, NOTHING_WRITTEN};
 use crate::mutex::lock;
 use crate::node::Node;
 use crate::open::{self, Attempt};
@@ -42,7 +42,7 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(50);
 
 fn not_started(node: &Node) -> Error {
     Error::Unavailable(format!(
-        "nothing was written: {}",
+        "{NOTHING_WRITTEN}: {}",
         node.timeout_message("the previous commit", node.options.request_timeout)
     ))
 }

@@ -1,7 +1,19 @@
 //! The errors of this crate, and their gRPC status codes.
 
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
 use datanode::prelude::Status;
 use datanode::{Epoch, NotWritable, RegionError, RegionId};
+
+use crate::diagnosis;
+use crate::mutex::lock;
+
+/// The start of a message by which a client tells a refused write from a broken connection.
+pub(crate) const NOTHING_WRITTEN: &str = "nothing was written";
+
+/// The shortest time between two log lines about failed requests. In an outage, every request fails.
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why a call failed. After a write, only [`Error::Unknown`] leaves open whether it was stored.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -76,7 +88,7 @@ impl Error {
 
 impl From<object_store::Error> for Error {
     fn from(error: object_store::Error) -> Error {
-        Error::Unavailable(crate::diagnosis::message(&error))
+        Error::Unavailable(diagnosis::message(&error))
     }
 }
 
@@ -92,16 +104,73 @@ impl From<Error> for RegionError {
 
 impl From<Error> for Status {
     /// `FAILED_PRECONDITION` makes a [`Router`](datanode::Router) send the request to the region's next owner.
+    ///
+    /// The text of a failure can name the S3 server, files and objects. It goes to the log and to the status's source, and the client
+    /// gets a fixed message.
     fn from(error: Error) -> Status {
-        let text = error.to_string();
-        match error {
+        let message = |what: &str| format!("{what}. The datanode's log has the cause");
+        let mut status = match &error {
             Error::NotWritable(_) | Error::Fenced { .. } | Error::OutOfRange(_) => {
-                Status::failed_precondition(text)
+                return Status::failed_precondition(error.to_string());
             }
-            Error::TooLarge { .. } | Error::Overloaded => Status::resource_exhausted(text),
-            Error::Unavailable(_) => Status::unavailable(text),
-            Error::Unknown(_) => Status::unknown(text),
-            Error::Missing { .. } | Error::Behind(_) | Error::Invalid(_) => Status::internal(text),
+            Error::TooLarge { .. } | Error::Overloaded => {
+                return Status::resource_exhausted(error.to_string());
+            }
+            Error::Unavailable(why) => {
+                let text = message(if diagnosis::is_full(why) {
+                    "the bucket is full"
+                } else {
+                    "the bucket is unavailable"
+                });
+                Status::unavailable(if why.starts_with(NOTHING_WRITTEN) {
+                    format!("{NOTHING_WRITTEN}: {text}")
+                } else {
+                    text
+                })
+            }
+            Error::Unknown(_) => Status::unknown(message("the write may or may not be stored")),
+            Error::Missing { region, .. } => {
+                Status::internal(message(&format!("data of region {region} is missing or damaged")))
+            }
+            Error::Behind(_) | Error::Invalid(_) => {
+                Status::internal(message("the storage cannot serve the request"))
+            }
+        };
+        static LOGGED_AT: Mutex<Option<Instant>> = Mutex::new(None);
+        let mut logged_at = lock(&LOGGED_AT);
+        if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            *logged_at = Some(Instant::now());
+            drop(logged_at);
+            tracing::error!(%error, "storage operation failed");
+        }
+        status.set_source(Arc::new(error));
+        status
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::error::Error as _;
+
+    use super::*;
+
+    #[test]
+    fn a_client_gets_no_text_of_the_storage() {
+        let why = || "the certificate is not valid for s3.internal".to_owned();
+        let refused = Error::Unavailable(format!("{NOTHING_WRITTEN}: {}", why()));
+        assert!(Status::from(refused.clone()).message().starts_with(NOTHING_WRITTEN));
+        let missing = Error::Missing { region: RegionId(1), why: why() };
+        for error in [
+            refused,
+            missing,
+            Error::Unavailable(why()),
+            Error::Unknown(why()),
+            Error::Behind(why()),
+            Error::Invalid(why()),
+        ] {
+            let status = Status::from(error);
+            assert!(!status.message().contains("s3.internal"), "{status}");
+            assert!(status.source().unwrap().to_string().contains("s3.internal"));
         }
     }
 }

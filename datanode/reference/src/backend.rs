@@ -105,22 +105,46 @@ impl Backend for Regions {
     }
 }
 
+/// The text of a failure names files. It goes to the log and to the status's source, and the client gets a fixed message.
 fn status(error: KeyValueError) -> Status {
     let text = error.to_string();
-    match error {
-        KeyValueError::NotWritable(_) | KeyValueError::Fenced { .. } => Status::failed_precondition(text),
-        KeyValueError::BetweenLeaders => Status::unavailable(text),
-        KeyValueError::Unknown => Status::unknown(text),
+    let mut status = match &error {
+        KeyValueError::NotWritable(_) | KeyValueError::Fenced { .. } => {
+            return Status::failed_precondition(text);
+        }
+        KeyValueError::BetweenLeaders => return Status::unavailable(text),
+        KeyValueError::Unknown => return Status::unknown(text),
         KeyValueError::Full(_) | KeyValueError::NoRoomForCopy { .. } => {
             tracing::warn!(error = text, "rejected a put");
-            Status::resource_exhausted(text)
+            Status::resource_exhausted("the disk of the region's storage is full, so nothing was written")
         }
         KeyValueError::Missing { .. }
         | KeyValueError::Behind(_)
         | KeyValueError::SourceMissing { .. }
         | KeyValueError::Storage(_) => {
             tracing::error!(error = text, "storage operation failed");
-            Status::internal(text)
+            Status::internal("cannot access the region's files. The datanode's log has the cause")
+        }
+    };
+    status.set_source(Arc::new(error));
+    status
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_gets_no_path_of_the_storage() {
+        let path = || "/srv/private/1".to_owned();
+        let missing = KeyValueError::Missing { region: RegionId(1), folder: path(), why: path() };
+        for error in [
+            missing,
+            KeyValueError::Full(path()),
+            KeyValueError::Behind(path()),
+            KeyValueError::Storage(path()),
+        ] {
+            assert!(!status(error).message().contains("/srv"));
         }
     }
 }

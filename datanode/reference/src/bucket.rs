@@ -132,13 +132,6 @@ fn read_location(reader: &mut Reader) -> Option<Location> {
     parse().map_err(|problem| reader.problems.push(problem)).ok()
 }
 
-fn status(error: Error) -> Status {
-    if matches!(error, Error::Missing { .. } | Error::Invalid(_)) {
-        tracing::error!(%error, "storage operation failed");
-    }
-    error.into()
-}
-
 #[async_trait]
 impl Backend for ObjectRegions {
     async fn write(
@@ -149,13 +142,13 @@ impl Backend for ObjectRegions {
         value: Option<Vec<u8>>,
     ) -> Result<(), Status> {
         match value {
-            Some(value) => self.put(guard, &key, value).await.map_err(status),
-            None => self.delete(guard, &key).await.map_err(status),
+            Some(value) => Ok(self.put(guard, &key, value).await?),
+            None => Ok(self.delete(guard, &key).await?),
         }
     }
 
     async fn get(&self, region: RegionId, key: &[u8]) -> Result<Option<Vec<u8>>, Status> {
-        Ok(ObjectRegions::get(self, region, key).await.map_err(status)?.map(Vec::from))
+        Ok(ObjectRegions::get(self, region, key).await?.map(Vec::from))
     }
 
     async fn scan(
@@ -165,7 +158,7 @@ impl Backend for ObjectRegions {
         limit: usize,
         _: Option<&KeyRange>,
     ) -> Result<ScannedPage, Status> {
-        let page = ObjectRegions::scan(self, region, start, limit).await.map_err(status)?;
+        let page = ObjectRegions::scan(self, region, start, limit).await?;
         Ok(ScannedPage {
             pairs: page.pairs.into_iter().map(|(key, value)| (key.into(), value.into())).collect(),
             more: page.more,

@@ -168,11 +168,14 @@ pub enum NotConfirmed {
         newest: Epoch,
     },
     /// The query for the storage's newest epoch failed, and no lease confirms the read.
-    #[error("cannot check whether region {region} has a newer writer: {error}")]
+    #[error(
+        "cannot check whether region {region} has a newer writer, because a request to its storage failed"
+    )]
     Unknown {
         /// Id of the region that was read.
         region: RegionId,
-        /// The error from [`RegionServer::newest_epoch`].
+        /// The error from [`RegionServer::newest_epoch`]. The message omits it, because it is not meant for clients.
+        #[source]
         error: RegionError,
     },
 }

@@ -76,12 +76,16 @@ impl TrackedRequest<'_> {
     /// Records the outcome of a gRPC call. `UNKNOWN`, `UNAVAILABLE`, `INTERNAL`, `DATA_LOSS` and `DEADLINE_EXCEEDED`
     /// are failures, and other errors are refusals.
     pub fn finish<T>(self, result: &Result<T, Status>) {
-        match result.as_ref().map_err(|status| (status.code(), status.message())) {
+        match result.as_ref().map_err(|status| (status.code(), status)) {
             Ok(_) => self.succeeded(),
             Err((
                 Code::Unknown | Code::Unavailable | Code::Internal | Code::DataLoss | Code::DeadlineExceeded,
-                message,
-            )) => self.failed(message),
+                status,
+            )) => match std::error::Error::source(status) {
+                // The source has the cause that the client was not told.
+                Some(cause) => self.failed(cause),
+                None => self.failed(status.message()),
+            },
             Err(_) => self.refused(),
         }
     }
