@@ -395,6 +395,10 @@ async fn an_erased_bucket_is_restored_in_place() {
     let (began, storage, backups) = (now(), site.storage("regions"), site.path("backups"));
     assert_eq!(datanode(&storage, &format!("storage backup --to {}", backups.display())).await.code, 0);
     shell(&backups, "test -z \"$(find . -perm /077)\"");
+    shell(site.cluster.directory(), "cp -r regions gapped; rm -r gapped/regions/*02 gapped/db/2");
+    let gapped =
+        datanode(&site.storage("gapped"), &format!("storage backup --to {}", backups.display())).await;
+    gapped.fails(1, &["--without-region 2"]);
     site.reshape("split users --at c").await;
     shell(&site.path("regions"), "find . -type f ! -path './locks/*' -delete");
     for key in ["a", "d", "h", "n", "u"].repeat(2) {

@@ -327,7 +327,10 @@ async fn storage_checks_notice_a_hang_and_its_end() {
 
     let store = s3::location(&server.endpoint(), "checks").store().unwrap();
     let listed: Vec<_> = store.list(Some(&"scratch/checks".into())).try_collect().await.unwrap();
-    assert!(matches!(&listed[..], [one] if one.location.as_ref() == "scratch/checks/7"), "{listed:?}");
+    assert!(
+        matches!(&listed[..], [one] if one.location.as_ref().starts_with("scratch/checks/7-")),
+        "{listed:?}"
+    );
     let checked = datanode(&s3::datanode_environment(&server.endpoint(), "checks"), "storage check").await;
     assert_eq!(checked.code, 0, "{checked:?}");
 }

@@ -2,6 +2,9 @@
 //!
 //! The store adds a time limit, tracks the bucket's health, removes response bodies from errors, and verifies "already exists". Each database
 //! gets a handle of its own that can be cancelled, because the engine otherwise retries for ever.
+//!
+//! Its recursive listings show only a storage's own objects. So no code that acts on a listing, including the engine's collector, can
+//! read or delete an object of someone else.
 
 use std::fmt;
 use std::pin::pin;
@@ -28,6 +31,7 @@ use crate::diagnosis::{self, SILENT, permanent, transient};
 use crate::health::{Access, Health};
 use crate::location::Location;
 use crate::mutex::lock;
+use crate::names::Kind;
 
 /// A small request that takes longer counts against the bucket's health. On S3, it is also sent a second time.
 const SLOW: Duration = Duration::from_secs(2);
@@ -320,13 +324,32 @@ impl Bucket {
         result
     }
 
+    /// Lists the objects below `folder`, whoever has written them. Ends with the first one for which `is_last` holds.
+    pub async fn list_any(
+        &self,
+        folder: &Path,
+        is_last: impl Fn(&ObjectMeta) -> bool,
+    ) -> Result<Vec<ObjectMeta>> {
+        let list = async {
+            let (mut listing, mut objects) = (self.store.list(Some(folder)), Vec::new());
+            while !objects.last().is_some_and(&is_last)
+                && let Some(object) = listing.try_next().await?
+            {
+                objects.push(object);
+            }
+            Ok(objects)
+        };
+        self.call(Access::Read, UNKNOWN_BYTES, list).await
+    }
+
     fn listing(
         &self,
         listing: impl FnOnce(&dyn ObjectStore) -> BoxStream<'static, Result<ObjectMeta>>,
     ) -> BoxStream<'static, Result<ObjectMeta>> {
         let (this, objects) = (self.clone(), listing(&*self.store));
         let all = async move {
-            let objects: Vec<_> = this.call(Access::Read, UNKNOWN_BYTES, objects.try_collect()).await?;
+            let mut objects: Vec<_> = this.call(Access::Read, UNKNOWN_BYTES, objects.try_collect()).await?;
+            objects.retain(|object| Kind::of(object).is_some());
             Ok::<_, Error>(stream::iter(objects).map(Ok))
         };
         stream::once(all).try_flatten().boxed()

@@ -4,19 +4,17 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use chrono::{DateTime, TimeDelta, Utc};
-use futures_util::TryStreamExt as _;
 use futures_util::future::join_all;
 use object_store::path::Path;
 use object_store::{
-    Attribute, Attributes, ObjectStore as _, ObjectStoreExt as _, PutMode, PutOptions, PutResult,
-    UpdateVersion,
+    Attribute, Attributes, ObjectStoreExt as _, PutMode, PutOptions, PutResult, UpdateVersion,
 };
 use tokio::time::{Instant, sleep};
 
 use crate::bucket::Bucket;
-use crate::diagnosis;
 use crate::error::Error;
 use crate::location::Location;
+use crate::{diagnosis, names};
 
 /// Clocks that differ by more than this delay the first write after a failover.
 const MAX_SKEW: TimeDelta = TimeDelta::seconds(2);
@@ -69,7 +67,7 @@ pub async fn check(location: &Location) -> Result<CheckReport, Error> {
 }
 
 fn scratch() -> Path {
-    Path::from(format!("scratch/{:016x}/check", rand::random::<u64>()))
+    Path::from(format!("{}/{:016x}/check", names::SCRATCH, rand::random::<u64>()))
 }
 
 fn unsafe_server(finding: &str) -> Error {
@@ -216,7 +214,7 @@ async fn check_object(
     let found = bucket.get(path).await?;
     let (meta, attributes) = (found.meta.clone(), found.attributes.clone());
     let folder = Path::from_iter(path.parts().take(2));
-    let listed: Vec<_> = bucket.list(Some(&folder)).try_collect().await?;
+    let listed = bucket.list_any(&folder, |_| false).await?;
     let finding = if found.bytes().await? != "3" {
         "a GET did not return the last write"
     } else if !listed.iter().any(|object| object.location == *path) {

@@ -22,10 +22,10 @@ use tokio::time::Instant;
 use crate::bucket::{Bucket, CancelOnDrop, number};
 use crate::clock::DatabaseClock;
 use crate::error::Error;
-use crate::keys;
 use crate::mutex::lock;
 use crate::options::Options;
 use crate::records::MAX_CONFLICTS;
+use crate::{keys, names};
 
 /// The folder of all databases.
 pub(crate) const FOLDER: &str = "db";
@@ -106,7 +106,15 @@ pub(crate) fn fresh_path(region: RegionId, epoch: Epoch) -> String {
 /// The inverse of [`fresh_path`].
 pub(crate) fn parse_path(path: &str) -> Option<(RegionId, Epoch)> {
     let (region, name) = path.strip_prefix(FOLDER)?.strip_prefix('/')?.split_once('/')?;
-    Some((RegionId(region.parse().ok()?), Epoch(name.split_once('-')?.0.parse().ok()?)))
+    let (epoch, _) = name.split_once('-').filter(|(_, random)| names::is_hex(random, 16))?;
+    Some((RegionId(names::plain_number(region)?), Epoch(names::plain_number(epoch)?)))
+}
+
+/// Returns the paths of a region's databases.
+pub(crate) async fn list_databases(bucket: &Bucket, region: RegionId) -> Result<Vec<String>, Error> {
+    let folders =
+        bucket.list_with_delimiter(Some(&format!("{FOLDER}/{region}").into())).await?.common_prefixes;
+    Ok(folders.into_iter().map(String::from).filter(|path| parse_path(path).is_some()).collect())
 }
 
 impl Engines {

@@ -149,6 +149,13 @@ pub(crate) fn unused_prefix() -> Error {
     Error::Invalid("no datanode has used this prefix. Check its spelling".to_owned())
 }
 
+pub(crate) fn unbound_regions() -> Error {
+    Error::Invalid(format!(
+        "this prefix has regions, but its object `{PATH}` was lost, so they may belong to another installation. Run \
+         `metactl recover` to adopt them, or use another prefix"
+    ))
+}
+
 /// Gives a new storage its id. If several datanodes race, all return the winner's.
 pub(crate) async fn create(bucket: &Bucket) -> Result<Identity, Error> {
     let id = format!("{:032x}", rand::random::<u128>());
@@ -178,10 +185,7 @@ pub(crate) async fn bind(bucket: &Bucket, id: &str, installation: u64, adopts: b
     let (mut identity, version) = verify(bucket, id).await?;
     if identity.installation.is_none() {
         if !adopts && is_unbound(bucket, id).await? {
-            return Err(Error::Invalid(format!(
-                "this prefix has regions, but its object `{PATH}` was lost, so they may belong to another installation. \
-                 Run `metactl recover` to adopt them, or use another prefix"
-            )));
+            return Err(unbound_regions());
         }
         identity.installation = Some(wanted.clone());
         if let Err(error) =

@@ -54,6 +54,7 @@ mod listing;
 mod location;
 mod maintenance;
 mod mutex;
+mod names;
 mod node;
 mod open;
 mod options;
@@ -77,7 +78,7 @@ mod usage;
 #[cfg(test)]
 mod tests;
 
-pub use backup::{BackupOptions, BackupProgress, BackupReport, backup, restore, verify_backup};
+pub use backup::{BackupOptions, BackupProgress, BackupReport, Routes, backup, restore, verify_backup};
 pub use bytes::Bytes;
 pub use check::{CheckReport, check};
 pub use error::Error;

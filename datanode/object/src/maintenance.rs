@@ -19,7 +19,7 @@ use crate::node::Node;
 use crate::open::Attempt;
 use crate::region::{Claim, Region};
 use crate::schedule::{Lane, LaneState, Survey, TICK};
-use crate::{identity, open, records, sizes, take_over};
+use crate::{identity, names, open, records, sizes, take_over};
 
 /// Pauses before a failed job is retried.
 const JOB_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(128));
@@ -127,7 +127,7 @@ pub(crate) async fn probe(node: Weak<Node>) {
         let bucket = node.bucket();
         // The results are recorded in the bucket's health.
         if bucket.health().failure().is_some() {
-            let path = "scratch/probe".into();
+            let path = format!("{}/probe-{}", names::SCRATCH, node.stored_id).into();
             let _ = tokio::join!(bucket.put(&path, "".into()), identity::load(bucket));
         } else if bucket.health().is_quiet_for(PROBE_AFTER) {
             let _ = identity::load(bucket).await;

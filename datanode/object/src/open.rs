@@ -17,7 +17,6 @@ use std::time::Duration;
 
 use datanode::fencing::Point;
 use datanode::{Epoch, OpenRequest, Served};
-use object_store::ObjectStore as _;
 use tokio::time::Instant;
 
 use crate::engine::Head;
@@ -295,11 +294,11 @@ async fn check_presence(
     }
     // No process can have opened the region before the first epoch.
     if stored.version.is_none() && request.epoch > Epoch(1) {
-        let folder = format!("{}/{}", engine::FOLDER, region.id).into();
+        let folder = format!("{}/{}", engine::FOLDER, region.id);
         let (verified, listed) =
-            tokio::join!(node.verify_presence(), node.bucket().list_with_delimiter(Some(&folder)));
+            tokio::join!(node.verify_presence(), engine::list_databases(node.bucket(), region.id));
         verified?;
-        let databases = listed?.common_prefixes;
+        let databases = listed?;
         // Another opener may have created the record and a database since our read. The swap then fails.
         if databases.is_empty() || records::load(node.bucket(), region.id).await?.version.is_some() {
             return Ok(());

@@ -11,6 +11,7 @@ use object_store::{ObjectMeta, ObjectStore as _, ObjectStoreExt as _, PutMode, U
 use crate::bucket::Bucket;
 use crate::error::Error;
 use crate::identity::{self, LAYOUT, fingerprint};
+use crate::names::Kind;
 use crate::record::Record;
 
 pub(crate) const FOLDER: &str = "regions";
@@ -99,9 +100,10 @@ pub(crate) async fn swap(
 /// Lists the records of the regions above `after`.
 pub(crate) async fn list(bucket: &Bucket, after: RegionId) -> Result<BTreeMap<RegionId, ObjectMeta>, Error> {
     let objects: Vec<_> = bucket.list_with_offset(Some(&FOLDER.into()), &path(after)).try_collect().await?;
-    let numbered = objects
-        .into_iter()
-        .filter_map(|object| Some((RegionId(object.location.filename()?.parse().ok()?), object)));
+    let numbered = objects.into_iter().filter_map(|object| match Kind::of(&object)? {
+        Kind::Record(region) => Some((region, object)),
+        _ => None,
+    });
     Ok(numbered.filter(|(region, _)| *region > after).collect())
 }
 
@@ -116,6 +118,12 @@ pub(crate) type Loaded = BTreeMap<RegionId, Result<Versioned, String>>;
 /// Reads the first `limit` records above `after`.
 pub(crate) async fn load_all(bucket: &Bucket, after: RegionId, limit: usize) -> Result<Loaded, Error> {
     load_each(bucket, list(bucket, after).await?.into_keys().take(limit).collect()).await
+}
+
+/// Reads a record. Returns `None` if it is missing or damaged.
+pub(crate) async fn load_intact(bucket: &Bucket, region: RegionId) -> Result<Option<Record>, Error> {
+    let stored = load_each(bucket, vec![region]).await?.into_values().next().and_then(Result::ok);
+    Ok(stored.filter(|stored| stored.version.is_some()).map(|stored| stored.record))
 }
 
 /// Reads the records of these regions.

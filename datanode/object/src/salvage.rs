@@ -11,8 +11,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use datanode::{Epoch, OpenRequest, RegionId};
-use futures_util::TryStreamExt as _;
-use object_store::{ObjectMeta, ObjectStore as _, ObjectStoreExt as _, PutMode};
+use object_store::{ObjectStoreExt as _, PutMode};
 use slatedb::{ValueDeletable, VersionedManifest, WalReader, WriteBatch};
 
 use crate::clone::clone_pieces;
@@ -142,12 +141,11 @@ async fn intact_manifest(
 
 /// Returns the databases of a region. The one that was opened or written last is at the end.
 pub(crate) async fn by_last_write(node: &Node, region: RegionId) -> Result<Vec<String>, Error> {
-    let folder = format!("{}/{region}", engine::FOLDER).into();
     let mut databases = Vec::new();
-    for path in node.bucket().list_with_delimiter(Some(&folder)).await?.common_prefixes {
-        let logs: Vec<ObjectMeta> = node.bucket().list(Some(&path.clone().join("wal"))).try_collect().await?;
-        let written = logs.iter().map(|log| log.last_modified).max();
-        databases.push((written, engine::parse_path(path.as_ref()), path.to_string()));
+    for path in engine::list_databases(node.bucket(), region).await? {
+        let logs = node.engines.list_numbered(&path, "wal", 0).await?;
+        let written = logs.values().map(|log| log.last_modified).max();
+        databases.push((written, engine::parse_path(&path), path));
     }
     databases.sort();
     Ok(databases.into_iter().map(|(.., path)| path).collect())

@@ -26,10 +26,13 @@ const CONTENT: &[u8] = &[b'\n'; 16 << 10];
 const ANONYMOUS_NAMES: u64 = 256;
 
 /// Returns the object that this datanode writes. Datanodes avoid sharing one, because some services limit the writes to an object.
+///
+/// The storage's random id in the name shows that the object is no one else's.
 fn path(node: &Node) -> Path {
+    let storage = &node.stored_id;
     match node.options.node_id {
-        Some(id) => format!("{CHECK_FOLDER}/{id}").into(),
-        None => format!("{CHECK_FOLDER}/any-{}", node.process % ANONYMOUS_NAMES).into(),
+        Some(id) => format!("{CHECK_FOLDER}/{id}-{storage}").into(),
+        None => format!("{CHECK_FOLDER}/any-{}-{storage}", node.process % ANONYMOUS_NAMES).into(),
     }
 }
 

@@ -15,6 +15,7 @@ use object_store::{ObjectMeta, ObjectStore as _};
 use tokio::time::sleep;
 
 use self::marks::Marks;
+pub(crate) use self::marks::PATH as MARKS;
 use crate::error::Error;
 use crate::node::Node;
 use crate::open::Attempt;
@@ -122,7 +123,12 @@ pub(crate) async fn sweep(
     keep: Duration,
     delete: bool,
 ) -> Result<SweepReport, Error> {
-    identity::verify(node.bucket(), &node.stored_id).await?.0.require_installation(live.installation)?;
+    let (stored, _) = identity::verify(node.bucket(), &node.stored_id).await?;
+    stored.require_installation(live.installation)?;
+    // Region ids repeat across installations, so a missing route proves nothing about these regions.
+    if stored.installation.is_none() && live.installation != 0 && !survey.listed.is_empty() {
+        return Err(identity::unbound_regions());
+    }
     let mut report = SweepReport::default();
     let unneeded = unneeded_regions(&survey, live, &catalog::entries(node.bucket()).await?, &mut report);
     let Survey { mut marks, listed, mut records, damaged } = survey;

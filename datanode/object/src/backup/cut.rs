@@ -15,6 +15,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::ObjectMeta;
 use slatedb::{PathResolver, VersionedManifest};
 
+use super::audit::Damage;
 use super::transfer::{CONCURRENT_OBJECTS, persist};
 use crate::bucket::Bucket;
 use crate::clock::EngineClock;
@@ -23,7 +24,7 @@ use crate::error::Error;
 use crate::options::Options;
 use crate::record::Record;
 use crate::usage::{self, Usage};
-use crate::{catalog, identity, records};
+use crate::{catalog, engine, identity, records};
 
 /// Listings of the records, after which a keyspace that keeps changing ends the backup.
 const MAX_ROUNDS: usize = 1_000;
@@ -47,10 +48,23 @@ pub(super) struct Plan {
     pub objects: Vec<Wanted>,
     /// The records and the fences by path.
     pub texts: BTreeMap<String, String>,
+    /// The intact records, as they are in `texts`.
+    pub records: BTreeMap<RegionId, Record>,
+    /// The catalog, as it was after the records were read.
+    pub catalog: Vec<String>,
     pub stray_pins: BTreeMap<String, Vec<String>>,
     pub regions: u64,
     /// The regions that cannot be read, each with the reason.
-    pub damage: BTreeMap<RegionId, String>,
+    pub damage: Damage,
+}
+
+impl Plan {
+    fn add_record(&mut self, id: RegionId, record: Record) -> Result<(), Error> {
+        let text = String::from_utf8_lossy(&identity::serialize(&record)?).into_owned();
+        self.texts.insert(records::path(id).to_string(), text);
+        self.records.insert(id, record);
+        Ok(())
+    }
 }
 
 /// The regions whose records must be from one moment.
@@ -116,10 +130,7 @@ impl Cuts {
     /// Cuts these regions again. If one has another shape now, the next plan also reads the changes of its keyspace.
     pub async fn renew(&mut self, regions: BTreeSet<RegionId>) -> Result<(), Error> {
         let (this, bucket) = (&*self, &self.engines.bucket);
-        let load = |id| async move {
-            let loaded = persist(bucket, || records::load_each(bucket, vec![id])).await?;
-            Ok::<_, Error>(loaded.into_values().next().and_then(Result::ok).map(|stored| stored.record))
-        };
+        let load = |id| persist(bucket, move || records::load_intact(bucket, id));
         let cut = |id| async move {
             let old = this.regions.get(&id);
             let Some((old, record)) = old.zip(load(id).await?).filter(|(old, record)| old.fits(record))
@@ -145,6 +156,11 @@ impl Cuts {
         Ok(())
     }
 
+    /// Makes the next plan read the changes of these keyspaces, including their new regions.
+    pub fn unsettle(&mut self, keyspaces: impl Iterator<Item = u64>) {
+        self.unsettled.get_or_insert_default().extend(keyspaces.map(Group::Keyspace));
+    }
+
     /// Returns the objects to copy, or `None` if some cuts must be read again.
     pub async fn plan(&mut self) -> Result<Option<Plan>, Error> {
         let bucket = self.engines.bucket.clone();
@@ -159,7 +175,7 @@ impl Cuts {
                 _ => self.read_changes().await?,
             }
         }
-        let (mut plan, databases) = self.select(&persist(&bucket, || catalog::entries(&bucket)).await?)?;
+        let (mut plan, databases) = self.select(persist(&bucket, || catalog::entries(&bucket)).await?)?;
         let mut ancestors = BTreeMap::new();
         let mut outdated = Vec::new();
         for (region, cut) in databases.values() {
@@ -190,6 +206,15 @@ impl Cuts {
             let stray: Vec<String> = cut.pins.iter().filter(|pin| !held.contains(pin)).cloned().collect();
             plan.stray_pins.extend((!stray.is_empty()).then(|| (path.clone(), stray)));
         }
+        // A skipped region's database that a clone reads needs a record. Otherwise the restored storage would look damaged.
+        for (region, epoch) in ancestors.keys().filter_map(|path| engine::parse_path(path)) {
+            if self.skipped.contains(&region) {
+                let empty = Record { layout: identity::LAYOUT, ..Record::default() };
+                let mut record = plan.records.remove(&region).unwrap_or(empty);
+                record.delete(epoch.next());
+                plan.add_record(region, record)?;
+            }
+        }
         // If a second read still lacks the pin, the storage itself does.
         outdated.retain(|(pin, _)| self.doubted.insert(pin.clone()));
         self.renew(outdated.iter().flat_map(|(_, regions)| *regions).collect()).await?;
@@ -208,7 +233,10 @@ impl Cuts {
             listed.iter().filter(|(id, object)| !is_known(id, object)).map(|(id, _)| *id).collect();
         let loaded = persist(bucket, || records::load_each(bucket, ids.clone())).await?;
         let mut changed = Vec::new();
-        for (id, stored) in loaded {
+        // A record that was deleted since the listing counts as not listed.
+        for (id, stored) in
+            loaded.into_iter().filter(|(_, it)| !it.as_ref().is_ok_and(|it| it.version.is_none()))
+        {
             let record = stored.map(|stored| stored.record);
             let group = group_of(id, record.as_ref().ok());
             let old = self.regions.get_mut(&id).filter(|old| old.listed.is_some());
@@ -242,15 +270,15 @@ impl Cuts {
     #[expect(clippy::type_complexity, reason = "one caller")]
     fn select(
         &self,
-        catalog: &[String],
+        catalog: Vec<String>,
     ) -> Result<(Plan, BTreeMap<String, (RegionId, &DatabaseCut)>), Error> {
         let intact = || self.regions.iter().filter_map(|(id, cut)| Some((*id, cut.record.as_ref()?)));
-        let usage = Usage::new(intact().map(|(_, record)| record), catalog);
+        let usage = Usage::new(intact().map(|(_, record)| record), &catalog);
         let is_current = |(id, record): &(RegionId, &Record)| {
             !(record.deleted || usage.is_dropped(*id, record) || usage.is_replaced(record))
         };
         let sources = usage::sources(intact().filter(is_current).map(|(_, record)| record));
-        let (mut plan, mut databases) = (Plan::default(), BTreeMap::new());
+        let (mut plan, mut databases) = (Plan { catalog, ..Plan::default() }, BTreeMap::new());
         for (id, cut) in &self.regions {
             let is_needed =
                 cut.record.as_ref().is_none_or(|record| is_current(&(*id, record)) || sources.contains(id));
@@ -261,8 +289,9 @@ impl Cuts {
                 Err(why) => drop(plan.damage.insert(*id, why.clone())),
             }
             plan.regions += u64::from(is_needed && !record.deleted);
-            let text = String::from_utf8_lossy(&identity::serialize(&record)?).into_owned();
-            plan.texts.insert(records::path(*id).to_string(), text);
+            if cut.record.is_some() {
+                plan.add_record(*id, record)?;
+            }
         }
         Ok((plan, databases))
     }

@@ -1,20 +1,27 @@
 //! The object `backups/NAME.json`, which lists the objects of one backup.
 
 use std::collections::BTreeMap;
+use std::time::SystemTime;
 
+use chrono::{DateTime, NaiveDateTime, Utc};
 use datanode::RegionId;
 use serde::{Deserialize, Serialize};
 
+use super::coverage::Coverage;
 use super::transfer::{read_text, write};
 use super::{BackupReport, list};
 use crate::bucket::Bucket;
 use crate::error::Error;
 use crate::identity::serialize;
+use crate::names::Kind;
 
 /// The version of the backup format.
 const FORMAT: u32 = 1;
 
 const FOLDER: &str = "backups";
+
+/// The name of a backup is the time at which it began.
+const NAME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
 
 /// The folder of the copied objects, which all backups share.
 pub(super) const DATA: &str = "data";
@@ -25,6 +32,9 @@ struct Envelope<T> {
     /// The CRC-32 of `index` as compact JSON.
     checksum: u32,
     index: T,
+    /// See [`Index::is_audited`]. Release 0.1.4 ignores a new field here, but would compute another checksum for one in `index`.
+    #[serde(default)]
+    audited: bool,
 }
 
 #[derive(PartialEq, Serialize, Deserialize)]
@@ -37,6 +47,9 @@ pub(super) struct Index {
     pub objects: Vec<Entry>,
     /// For each database, the checkpoints of clones that the backup lacks. A restore deletes them.
     pub stray_pins: BTreeMap<String, Vec<String>>,
+    /// Whether the backup has accounted for all keys that its records lack. Release 0.1.4 did not.
+    #[serde(skip)]
+    pub is_audited: bool,
 }
 
 /// One copied object.
@@ -69,13 +82,20 @@ impl Entry {
     }
 }
 
-/// Returns the names of the whole backups, the oldest first.
+/// Returns the name of a backup that begins now.
+pub(super) fn new_name() -> String {
+    DateTime::<Utc>::from(SystemTime::now()).format(NAME_FORMAT).to_string()
+}
+
+/// Returns the names of the finished backups, the oldest first.
 pub(super) async fn names(bucket: &Bucket) -> Result<Vec<String>, Error> {
-    let objects = list(bucket, FOLDER).await?;
-    let mut names: Vec<String> = objects
-        .iter()
-        .filter_map(|object| Some(object.location.filename()?.strip_suffix(".json")?.to_owned()))
-        .collect();
+    let name = |path: &str| {
+        let name = path.strip_prefix(FOLDER)?.strip_prefix('/')?.strip_suffix(".json")?;
+        let time = NaiveDateTime::parse_from_str(name, NAME_FORMAT).ok()?;
+        Some(time.format(NAME_FORMAT).to_string()).filter(|own| own == name)
+    };
+    let mut names: Vec<String> =
+        list(bucket, FOLDER).await?.iter().filter_map(|it| name(it.location.as_ref())).collect();
     names.sort();
     Ok(names)
 }
@@ -98,15 +118,39 @@ impl Index {
                 "backup {name} has format {format}, and this datanode reads format {FORMAT}. Upgrade the datanode"
             )));
         }
-        let Envelope::<Index> { checksum, index, .. } = serde_json::from_str(text).map_err(|_| damaged())?;
-        if crc32fast::hash(&serialize(&index)?) == checksum { Ok(index) } else { Err(damaged()) }
+        let Envelope::<Index> { checksum, mut index, audited, .. } =
+            serde_json::from_str(text).map_err(|_| damaged())?;
+        if crc32fast::hash(&serialize(&index)?) != checksum {
+            return Err(damaged());
+        }
+        index.is_audited = audited;
+        // Release 0.1.4 also noted other people's objects below `catalog/` and `homes/`.
+        index.texts.retain(|path, text| Kind::of_path(path, text.len() as u64).is_some());
+        Ok(index)
     }
 
     /// Writes the index, and reads it back.
     pub async fn save(&self, bucket: &Bucket) -> Result<(), Error> {
-        let envelope = Envelope { format: FORMAT, checksum: crc32fast::hash(&serialize(self)?), index: self };
+        let checksum = crc32fast::hash(&serialize(self)?);
+        let envelope = Envelope { format: FORMAT, checksum, index: self, audited: self.is_audited };
         write(bucket, &format!("{FOLDER}/{}.json", self.name), serialize(&envelope)?).await?;
         Index::load(bucket, &self.name).await.map(drop)
+    }
+
+    /// Describes the keys that the backup lacks without an account.
+    fn gaps(&self) -> Vec<String> {
+        if self.is_audited {
+            return Vec::new();
+        }
+        let (mut records, mut catalog) = (BTreeMap::new(), Vec::new());
+        for (path, text) in &self.texts {
+            match Kind::of_path(path, text.len() as u64) {
+                Some(Kind::Record(id)) => records.extend(serde_json::from_str(text).ok().map(|it| (id, it))),
+                Some(Kind::CatalogEntry) => catalog.extend(path.rsplit('/').next().map(str::to_owned)),
+                _ => {}
+            }
+        }
+        Coverage::new(&records, &catalog).gaps().iter().map(ToString::to_string).collect()
     }
 
     pub fn report(&self, copied_bytes: u64) -> BackupReport {
@@ -116,7 +160,8 @@ impl Index {
             without_regions: self.without_regions.iter().copied().map(RegionId).collect(),
             bytes: self.objects.iter().map(|entry| entry.size).sum(),
             copied_bytes,
-            storage_id: String::new(),
+            gaps: self.gaps(),
+            ..BackupReport::default()
         }
     }
 }

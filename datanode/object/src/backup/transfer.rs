@@ -12,9 +12,9 @@ use super::cut::Wanted;
 use super::index::{self, DATA, Entry, Index};
 use super::{BackupOptions, BackupProgress, list};
 use crate::bucket::Bucket;
-use crate::check;
 use crate::error::Error;
 use crate::mutex::lock;
+use crate::{check, names};
 
 /// Attempts of one request, about 1.4 s apart.
 const ATTEMPTS: u32 = 20;
@@ -162,7 +162,7 @@ impl<'a> Copier<'a> {
     }
 
     async fn list_copies(&mut self, objects: &[Wanted]) -> Result<(), Error> {
-        let database = |wanted: &Wanted| wanted.path.split('/').take(3).collect::<Vec<_>>().join("/");
+        let database = |wanted: &Wanted| names::database_of(&wanted.path).to_owned();
         let folders: Vec<String> =
             objects.iter().map(database).filter(|it| self.listed_folders.insert(it.clone())).collect();
         let to = &self.to;

@@ -100,9 +100,8 @@ pub(super) async fn sweep(
 
 async fn list_databases(node: &Node, regions: Vec<RegionId>) -> Result<BTreeMap<String, RegionId>, Error> {
     let list = |region: RegionId| async move {
-        let folder = Path::from(format!("{}/{region}", engine::FOLDER));
-        let paths = node.bucket().list_with_delimiter(Some(&folder)).await?.common_prefixes;
-        Ok::<_, Error>(paths.iter().map(|path| (path.to_string(), region)).collect::<Vec<_>>())
+        let paths = engine::list_databases(node.bucket(), region).await?;
+        Ok::<_, Error>(paths.into_iter().map(|path| (path, region)).collect::<Vec<_>>())
     };
     let listed: Vec<_> = stream::iter(regions).map(list).buffer_unordered(CONCURRENCY).try_collect().await?;
     Ok(listed.into_iter().flatten().collect())

@@ -1,11 +1,13 @@
 //! The object `sweep/state`: the data that sweeps have marked, and what they need not look at again.
 //!
-//! Losing this object, or one version of it, only delays deletions. So concurrent sweeps simply overwrite it.
+//! Losing this object, or one version of it, only delays deletions. So concurrent sweeps simply overwrite it. If it cannot be
+//! parsed, it may be someone else's. The marks then go to a name with the storage's id.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use datanode::RegionId;
+use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt as _};
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +16,7 @@ use crate::identity::{self, LAYOUT, fingerprint};
 use crate::node::Node;
 use crate::{engine, records};
 
-const PATH: &str = "sweep/state";
+pub(crate) const PATH: &str = "sweep/state";
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct State {
@@ -35,6 +37,7 @@ struct Mark {
 }
 
 pub(super) struct Marks {
+    path: Path,
     stored: State,
     /// Has only the marks that this sweep has confirmed.
     next: State,
@@ -43,16 +46,16 @@ pub(super) struct Marks {
 
 impl Marks {
     pub async fn load(node: &Node) -> Result<Marks, Error> {
-        let empty = State { layout: LAYOUT, ..State::default() };
-        let stored = match node.bucket().get(&PATH.into()).await {
-            Err(object_store::Error::NotFound { .. }) => empty,
-            found => match identity::parse(&PATH.into(), &found?.bytes().await?) {
-                Err(Error::Invalid(why)) if identity::is_damaged(&why) => State::default(),
-                parsed => parsed?,
-            },
+        let (path, stored) = match read(node, &PATH.into()).await? {
+            Some(stored) => (PATH.into(), stored),
+            None => {
+                let path = format!("{PATH}-{}", node.stored_id).into();
+                let stored = read(node, &path).await?;
+                (path, stored.unwrap_or_default())
+            }
         };
         let next = State { layout: LAYOUT, marks: BTreeMap::new(), ..stored.clone() };
-        Ok(Marks { stored, next, now_ms: node.engines.clock.now().timestamp_millis() })
+        Ok(Marks { path, stored, next, now_ms: node.engines.clock.now().timestamp_millis() })
     }
 
     /// Marks `path`, and returns whether it has had the same `version` and the same last log objects for `keep`.
@@ -95,8 +98,19 @@ impl Marks {
             engine::parse_path(path).is_some_and(|(id, _)| !finished_regions.contains_key(&id.0))
         });
         if self.next != self.stored {
-            node.bucket().put(&PATH.into(), identity::serialize(&self.next)?.into()).await?;
+            node.bucket().put(&self.path, identity::serialize(&self.next)?.into()).await?;
         }
         Ok(())
+    }
+}
+
+/// Returns `None` if the object cannot be parsed.
+async fn read(node: &Node, path: &Path) -> Result<Option<State>, Error> {
+    match node.bucket().get(path).await {
+        Err(object_store::Error::NotFound { .. }) => Ok(Some(State { layout: LAYOUT, ..State::default() })),
+        found => match identity::parse(path, &found?.bytes().await?) {
+            Err(Error::Invalid(why)) if identity::is_damaged(&why) => Ok(None),
+            parsed => parsed.map(Some),
+        },
     }
 }

@@ -7,19 +7,28 @@ use super::faults::{Defect, Defective};
 use super::*;
 use crate::{BackupOptions, BackupReport, backup, restore, verify_backup};
 
-async fn back_up(from: &World, to: &World) -> Result<BackupReport, Error> {
+/// Waits until the next backup gets another name than the last. Names are milliseconds of the real clock.
+pub(super) async fn await_new_name() {
+    let began = SystemTime::now();
+    while began.elapsed().unwrap() < Duration::from_millis(1) {
+        tokio::task::yield_now().await;
+    }
+}
+
+pub(super) async fn back_up(from: &World, to: &World) -> Result<BackupReport, Error> {
+    await_new_name().await;
     backup(&from.location(), &to.location(), &BackupOptions::default()).await
 }
 
 /// Restores the newest backup to an empty bucket.
-async fn restored(from: &Location, clock: &World) -> World {
+pub(super) async fn restored(from: &Location, clock: &World) -> World {
     let world = World { start: clock.start, options: clock.options.clone(), ..World::new() };
     restore(from, &world.location(), &BackupOptions::default()).await.unwrap();
     world
 }
 
 /// Opens the regions as `metactl recover` does, lets compactions, collections and a sweep run, and returns all pairs.
-async fn recovered_content(world: &World) -> BTreeMap<String, String> {
+pub(super) async fn recovered_content(world: &World) -> BTreeMap<String, String> {
     let (a, b) = (world.process().await, world.process().await);
     let stored = a.regions.stored_regions(RegionId(0), 100).await.unwrap();
     let claims = stored.iter().flat_map(|it| {
@@ -49,14 +58,14 @@ async fn recovered_content(world: &World) -> BTreeMap<String, String> {
     all
 }
 
-fn quick_world() -> World {
+pub(super) fn quick_world() -> World {
     let mut world = World::new();
     (world.options.gc_delay, world.options.commit_interval) = (Duration::from_secs(3), Duration::ZERO);
     world
 }
 
 /// Leaves all letters in two regions: in tables, in an ancestor's tables and in logs.
-async fn filled(world: &World) -> Process {
+pub(super) async fn filled(world: &World) -> Process {
     let a = world.process().await;
     a.regions.add_entry(INSTALLATION, "1-name-1-users").await.unwrap();
     a.open(1, 1, "", "").await;
@@ -79,11 +88,6 @@ async fn a_second_backup_copies_only_the_changes_and_each_can_be_restored() {
     let first = back_up(&world, &backups).await.unwrap();
     assert_eq!(world.objects("").await, before, "a backup only reads");
     a.put(1, 2, "a", "2").await;
-    // Names are milliseconds of the real clock.
-    let ended = std::time::SystemTime::now();
-    while ended.elapsed().unwrap() < Duration::from_millis(2) {
-        tokio::task::yield_now().await;
-    }
     let second = back_up(&world, &backups).await.unwrap();
     assert!(first.copied_bytes > 1_000_000 && second.copied_bytes < 1_000, "{first:?} {second:?}");
     for (name, value) in [(Some(first.name), "1"), (None, "2")] {
@@ -281,7 +285,7 @@ async fn damage_and_mistaken_places_are_named() {
     fails(restore(&backups.location(), &backups.location(), &options).await, "it holds backups");
     let other = World::new();
     other.store.put(&"photos/a".into(), "1".into()).await.unwrap();
-    fails(back_up(&world, &other).await, "other data, such as photos");
+    fails(back_up(&world, &other).await, "other data, such as \"photos\"");
     other.process().await;
     fails(back_up(&other, &backups).await, "another storage");
     let refused = ObjectRegions::connect(&backups.location(), backups.options()).await.err().unwrap();
@@ -348,7 +352,7 @@ async fn an_erased_prefix_is_restored_after_any_steps_of_its_last_datanode() {
     }
 }
 
-fn fixture() -> Location {
+pub(super) fn fixture() -> Location {
     let directory = format!("{}/fixtures/backup-1", env!("CARGO_MANIFEST_DIR"));
     Location::from_store(Arc::new(object_store::local::LocalFileSystem::new_with_prefix(directory).unwrap()))
 }

@@ -5,6 +5,8 @@ mod contract;
 mod counts;
 mod faults;
 mod following;
+mod foreign;
+mod gaps;
 mod histories;
 mod layout;
 mod races;

@@ -42,7 +42,8 @@ async fn an_idle_datanode_checks_every_ten_seconds_and_a_busy_one_never() {
     node.take_checks();
     sleep(600 * SECOND).await;
     assert_eq!(node.take_checks(), 2 * 60, "a put and a get each");
-    assert_eq!(world.sizes("scratch").await, [("scratch/checks/7".to_owned(), 16_384)]);
+    let path = format!("scratch/checks/7-{}", node.process.regions.node.stored_id);
+    assert_eq!(world.sizes("scratch").await, [(path, 16_384)]);
 
     let before = node.task.keeper().write_health().passed_checks;
     for _ in 0..120 {

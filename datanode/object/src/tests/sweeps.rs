@@ -72,6 +72,18 @@ async fn after_a_restore_only_the_bucket_can_show_a_drop() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn regions_of_an_unknown_installation_are_not_swept() {
+    let world = World::new();
+    merged(&world).await.crash();
+    world.store.delete(&"storage".into()).await.unwrap();
+    let regions = ObjectRegions::connect(&world.location(), world.options()).await.unwrap();
+    let before = world.sizes("").await;
+    let swept = regions.sweep(async { Ok(LiveRegions::new(8, [])) }, Duration::ZERO, true).await;
+    assert!(swept.unwrap_err().to_string().contains("metactl recover"));
+    assert_eq!(world.sizes("").await, before);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_full_bucket_is_swept() {
     let world = World::new();
     merged(&world).await.crash();

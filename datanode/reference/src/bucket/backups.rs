@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use clap::Args;
 use datanode::RegionId;
-use datanode_object::{BackupOptions, BackupProgress, BackupReport, Location};
+use datanode_object::{BackupOptions, BackupProgress, BackupReport, Location, Routes};
 use rustix::fs::Mode;
 use tokio::time::Instant;
 
-use super::commands::{location, mib};
+use super::commands::{location, mib, routes};
 use crate::client::{Connection, print, usage_error};
 use crate::exit::CommandFailure;
 use crate::flags::{BucketFlags, ClientFlags, Reader};
@@ -20,8 +20,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// The nice value of a backup, so that it does not slow down a datanode on the same machine.
 const NICENESS: i32 = 10;
 
-/// Time limit for reporting a backup to metasrv.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limit for listing metasrv's regions, and for reporting a backup to it.
+const METASRV_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The prefix of the variables that replace the `AWS_` variables for the place of the backups.
 const VARIABLE_PREFIX: &str = "BACKUP_";
@@ -42,7 +42,7 @@ pub struct BackupFlags {
     /// Also read the objects that earlier backups have verified, and replace damaged ones
     #[arg(long)]
     verify_all: bool,
-    /// Leave out a damaged region. Repeat the flag for several regions
+    /// Leave out a damaged or lost region, which makes the backup incomplete. Repeat the flag for several regions
     #[arg(long, value_name = "REGION")]
     without_region: Vec<u64>,
     #[command(flatten)]
@@ -64,7 +64,7 @@ pub struct RestoreFlags {
     /// AWS region of --from [default: that of --storage]
     #[arg(long, value_name = "NAME")]
     from_region: Option<String>,
-    /// Name of the backup [default: the newest]
+    /// Name of the backup [default: the newest, if it is complete]
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
     /// Only read the backup and verify its checksums. Needs no --storage
@@ -79,30 +79,38 @@ pub(super) async fn backup(flags: BackupFlags) -> Result<(), CommandFailure> {
     let destination = backup_location("to", (&flags.to, flags.to_endpoint, flags.to_region), &flags.bucket)?;
     // If this fails, the backup runs at the normal priority.
     let _ = rustix::process::nice(NICENESS);
-    rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let mut options = options_with_progress();
     options.verify_all = flags.verify_all;
     options.without_regions = flags.without_region.into_iter().map(RegionId).collect();
     eprintln!("backing up {source} to {destination}");
+    let metasrv = connect(&flags.client);
+    let listed = list_routes(&metasrv).await;
+    let unlisted = listed.as_ref().err().filter(|_| metasrv.is_ok()).cloned();
+    options.routes = listed.ok();
     let report = datanode_object::backup(&source, &destination, &options)
         .await
+        .inspect_err(|_| {
+            unlisted.iter().for_each(|why| eprintln!("note: metasrv did not list its regions: {why}"))
+        })
         .map_err(naming("--to", &destination))?;
     close_to_others(&destination);
-    let text = format!(
-        "Backup {} is complete and verified. Copied {}.\n",
-        describe(&report),
-        mib(report.copied_bytes)
-    );
+    let verdict =
+        if report.lacking().is_some() { "verified, but incomplete" } else { "complete and verified" };
+    let text = format!("Backup {} is {verdict}. Copied {}.\n", describe(&report), mib(report.copied_bytes));
     print(text.as_bytes())?;
-    if let Err(why) = record(&report, &destination, &flags.client).await {
+    if let Err(why) = record(&report, &destination, metasrv).await {
         eprintln!("note: `metactl doctor` will not know of this backup: {why}");
     }
     Ok(())
 }
 
-/// Keeps other users out of a directory of backups, which an earlier version may have filled with readable files.
+/// Keeps other users out of a directory of backups, if an earlier version has filled it with readable files.
 fn close_to_others(place: &Location) {
     let Some(directory) = place.to_string().strip_prefix("file://").map(str::to_owned) else { return };
+    let is_readable = |found: rustix::fs::Stat| Mode::from_raw_mode(found.st_mode).contains(Mode::ROTH);
+    if !rustix::fs::stat(format!("{directory}/storage")).is_ok_and(is_readable) {
+        return;
+    }
     let closed = rustix::fs::stat(&directory)
         .and_then(|found| rustix::fs::chmod(&directory, Mode::from_raw_mode(found.st_mode) - Mode::RWXO));
     if let Err(error) = closed {
@@ -110,16 +118,30 @@ fn close_to_others(place: &Location) {
     }
 }
 
-/// Reports a backup to metasrv, if the command knows a replica.
-async fn record(report: &BackupReport, place: &Location, flags: &ClientFlags) -> Result<(), String> {
-    if !report.without_regions.is_empty() {
-        return Err("it lacks regions".to_owned());
-    }
+/// Returns a client of metasrv, if the command knows a replica.
+fn connect(flags: &ClientFlags) -> Result<Connection, String> {
     let metasrv = Connection::new(flags).map_err(|failure| failure.why)?;
-    if !metasrv.is_configured {
-        return Err("no replica is known. Pass --metasrv or --bundle".to_owned());
+    Some(metasrv)
+        .filter(|it| it.is_configured)
+        .ok_or_else(|| "no replica is known. Pass --metasrv or --bundle".to_owned())
+}
+
+async fn list_routes(metasrv: &Result<Connection, String>) -> Result<Routes, String> {
+    let listed = tokio::time::timeout(METASRV_TIMEOUT, routes(&metasrv.as_ref()?.client)).await;
+    listed.map_err(|_| format!("no leader responded within {METASRV_TIMEOUT:?}"))?
+}
+
+/// Reports a complete backup to metasrv.
+async fn record(
+    report: &BackupReport,
+    place: &Location,
+    metasrv: Result<Connection, String>,
+) -> Result<(), String> {
+    if let Some(lacking) = report.lacking() {
+        return Err(format!("it lacks {lacking}"));
     }
-    let operations = metasrv.client.operations().with_deadline(REPORT_TIMEOUT);
+    let metasrv = metasrv?;
+    let operations = metasrv.client.operations().with_deadline(METASRV_TIMEOUT);
     operations.record_backup(&report.storage_id, &place.to_string()).await.map_err(|error| error.to_string())
 }
 
@@ -138,8 +160,12 @@ pub(super) async fn restore(flags: RestoreFlags) -> Result<(), CommandFailure> {
         let report = datanode_object::restore(&source, &destination, &options)
             .await
             .map_err(naming("--from", &source))?;
+        let moved = report.moved_to.as_ref().map(|folder| {
+            format!("Moved the leftovers of the erased storage to {folder}/ in the same prefix. No datanode needs them.\n")
+        });
         format!(
-            "Restored backup {}.\nOnce the datanodes run on {destination}, adopt it with: metactl recover\n",
+            "{}Restored backup {}.\nOnce the datanodes run on {destination}, adopt it with: metactl recover\n",
+            moved.unwrap_or_default(),
             describe(&report)
         )
     };
@@ -155,8 +181,7 @@ fn naming<E: ToString>(flag: &str, place: &Location) -> impl FnOnce(E) -> String
 }
 
 fn describe(report: &BackupReport) -> String {
-    let lacking: String =
-        report.without_regions.iter().map(|region| format!(", without region {region}")).collect();
+    let lacking = report.lacking().map(|lacking| format!(", without {lacking}")).unwrap_or_default();
     let plural = if report.regions == 1 { "" } else { "s" };
     format!("{} ({} region{plural}, {}{lacking})", report.name, report.regions, mib(report.bytes))
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use datanode::{MetaClient, RegionId};
-use datanode_object::{Error, LiveRegions, Location, ObjectRegions, Options, SweepReport};
+use datanode_object::{Error, LiveRegions, Location, ObjectRegions, Options, Routes, SweepReport};
 use metasrv_settings::value;
 
 use super::backups::{self, BackupFlags, RestoreFlags};
@@ -90,9 +90,11 @@ async fn sweep(options: &SweepOptions) -> Result<(), CommandFailure> {
         .await
         .map_err(|error| unusable_message(&location, &error))?;
     let live = async {
-        live_regions(&client)
-            .await
-            .map_err(|why| Error::Unavailable(format!("metasrv cannot list its regions: {why}")))
+        let routes = routes(&client).await;
+        let routes =
+            routes.map_err(|why| Error::Unavailable(format!("metasrv cannot list its regions: {why}")))?;
+        let regions = routes.regions.iter().map(|region| RegionId(region.region_id));
+        Ok(LiveRegions::new(routes.installation, regions).with_complete_up_to(routes.complete_up_to))
     };
     let report = regions.sweep(live, options.keep, options.yes).await.map_err(|error| error.to_string())?;
     print(describe(&report, options.yes).as_bytes())?;
@@ -100,15 +102,14 @@ async fn sweep(options: &SweepOptions) -> Result<(), CommandFailure> {
     Ok(())
 }
 
-async fn live_regions(client: &MetaClient) -> Result<LiveRegions, String> {
+/// Lists the regions as the leader knows them.
+pub(super) async fn routes(client: &MetaClient) -> Result<Routes, String> {
     let changed = "the metasrv leader changed. Run the command again";
     let leader = client.ask_leader().await.map_err(|error| error.to_string())?;
     let status = client.admin().status_of(&leader.addr).await.map_err(|error| error.to_string())?;
     let listed = client.admin().list_regions(None).await.map_err(|error| error.to_string())?;
     client.leader().filter(|now| now.addr == leader.addr).ok_or(changed)?;
-    let live =
-        LiveRegions::new(status.installation, listed.regions.iter().map(|region| RegionId(region.region_id)));
-    Ok(live.with_complete_up_to(RegionId(status.complete_region_id)))
+    Ok(Routes::new(status.installation, RegionId(status.complete_region_id), listed.regions))
 }
 
 pub(super) fn mib(bytes: u64) -> String {
