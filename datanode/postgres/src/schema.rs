@@ -24,7 +24,7 @@ const ADDITIONS: [&str; 1] = [include_str!("schema/additions-1.sql")];
 const CREATE_SCHEMA: &str = "DO $schema$ BEGIN
         IF to_regnamespace('metasrv') IS NULL THEN CREATE SCHEMA metasrv; END IF;
     EXCEPTION WHEN insufficient_privilege THEN
-        RAISE insufficient_privilege USING MESSAGE = format(
+        RAISE SQLSTATE 'MS002' USING MESSAGE = format(
             '%s. As an administrator, run: CREATE SCHEMA metasrv AUTHORIZATION %I', SQLERRM, current_user);
     END $schema$;";
 

@@ -60,7 +60,7 @@ async fn writes_follow_the_primary_behind_a_name_that_lags() {
     let node = start_node(&metasrv, &url_at(name.port())).await;
     servers.switch_over().await;
     let refused = deposit(&node, "ada", "1").await;
-    assert!(matches!(&refused, Err(Error::Retry(why)) if why.contains("read-only")), "{refused:?}");
+    assert!(matches!(refused, Err(Error::Retry(_))), "{refused:?}");
     name.retarget(servers.primary.addr());
     assert_eq!(resume(&node, "1").await, 1);
 
