@@ -186,8 +186,8 @@ fn addresses(objects: &[Value], workload: &Value, container: &Value, found: &mut
 }
 
 fn pod_address(objects: &[Value], pod: &str, service: &str, port: &str) -> Result<(), String> {
-    // Somebody else's hosts, and addresses by number.
-    if service == "example" || pod.parse::<u8>().is_ok() {
+    // Somebody else's hosts, the pod itself, and addresses by number.
+    if ["example", "localhost"].contains(&service) || pod.parse::<u8>().is_ok() {
         return Ok(());
     }
     let object = named(objects, "Service", service).ok_or(format!("there is no Service {service:?}"))?;
