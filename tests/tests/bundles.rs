@@ -251,6 +251,10 @@ async fn a_ca_is_replaced_in_three_steps() {
 async fn a_directory_of_format_1_opens_and_a_newer_one_is_refused() {
     let user = Workstation::new();
     user.done(INIT).await;
+    // The description is that of another cluster, whose commands leave these bundles alone.
+    for bundles in ["cluster/hosts", "cluster/clients"] {
+        std::fs::remove_dir_all(user.path(bundles)).unwrap();
+    }
     let described = include_str!("../compat/cluster-1.toml");
     std::fs::write(user.path("cluster/cluster.toml"), described).unwrap();
     user.done("host update").await;

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use metasrv_base::format::unknown_name;
+use metasrv_settings::shell::quote_path;
 
-use super::directory::{Directory, shell_word};
+use super::directory::Directory;
 use super::host_name::HostName;
 use super::plan::{Client, Host, Plan, Role, Service};
 use super::{refusal, usage_error};
@@ -138,7 +139,7 @@ pub fn issue(args: &IssueArgs) -> Result<(), Failure> {
         None if role == Role::Sidecar => "Pass it to `datanode sidecar` as --bundle".to_owned(),
         None => format!(
             "Pass it as --bundle, or make it a user's default with: metactl install {}",
-            shell_word(&bundle)
+            quote_path(&bundle)
         ),
     };
     print_stderr(&format!("wrote {}. {usage}", bundle.display()));

@@ -1,14 +1,14 @@
 //! The cluster's directory: reads its description, and writes the bundles that follow from it.
 //!
 //! A key is written once. A certificate is written if it is missing or renewed. All other files are always written.
+//! A directory counts as a bundle only if its manifest names this cluster, and the directory itself.
 
-use std::fs::File;
+use std::fs::{DirEntry, File};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use metasrv_base::certificates::{Authority, CLOCK_SKEW_MARGIN, CertificateSpec, generate_key};
 use metasrv_settings::bundle::REPLICAS_FILE;
-use metasrv_settings::shell::quote;
 use metasrv_tls::{CertificateUsage, FaultKind, Identity, OwnCertificate, TlsFiles, pem};
 
 use super::files::{self, Access};
@@ -67,10 +67,16 @@ impl Directory {
         let is_new = !path.exists();
         files::create_directory(path)?;
         let lock = lock(path)?;
-        if [PLAN_FILE, AUTHORITY, HOSTS, CLIENTS].iter().any(|name| path.join(name).exists()) {
+        if [PLAN_FILE, AUTHORITY, HOSTS, CLIENTS].iter().any(|name| files::is_taken(&path.join(name))) {
             return Err(refusal(
                 format!("{} already holds a cluster, and its keys are never overwritten", path.display()),
                 "To change that cluster, use `metactl host` and `metactl cert`. For another one, pass --directory.",
+            ));
+        }
+        if files::is_taken(&path.join(FILES)) {
+            return Err(refusal(
+                format!("{} already exists, and the hosts would get its content", path.join(FILES).display()),
+                "Pass a new directory as --directory.",
             ));
         }
         if is_new {
@@ -127,11 +133,14 @@ impl Directory {
         self.plan.check().map_err(|why| usage_error(format!("nothing was changed: {why}")))?;
         let ca = self.signer("ca", renew)?;
         let etcd_ca = self.plan.has_own_etcd().then(|| self.signer("etcd-ca", renew)).transpose()?;
+        let hosts = self.plan.hosts.iter().map(|host| self.host_bundle(&host.name));
+        let clients = self.plan.clients.iter().map(|client| self.client_bundle(&client.name));
+        let bundles: Vec<PathBuf> = hosts.chain(clients).collect();
+        bundles.iter().try_for_each(|bundle| self.require_own_or_unused(bundle))?;
         let path = self.path.join(PLAN_FILE);
         let text = toml::to_string(&self.plan).map_err(|error| files::failure(&path, error))?;
         files::write(&path, format!("{PLAN_HEADER}{text}"), Access::Owner)?;
-        self.retire(HOSTS, &self.plan.hosts.iter().map(|it| it.name.label()).collect::<Vec<_>>())?;
-        self.retire(CLIENTS, &self.plan.clients.iter().map(|it| it.name.clone()).collect::<Vec<_>>())?;
+        [HOSTS, CLIENTS].into_iter().try_for_each(|kind| self.retire(kind, &bundles))?;
         self.plan.hosts.iter().try_for_each(|host| self.write_host(host, &ca, etcd_ca.as_ref()))?;
         self.plan.clients.iter().try_for_each(|client| self.write_client(client, &ca))
     }
@@ -149,13 +158,40 @@ impl Directory {
             let why = format!("has no certificate that `metactl init` wrote for {name}.key");
             return Err(files::failure(&file("pem"), why).with_advice(ADVICE));
         }
-        Ok(Signer { authority, name, trusted: files::read(&file("pem"))?, renews })
+        Ok(Signer { authority, name, trusted: files::read_ca(&file("pem"))?, renews })
+    }
+
+    fn is_own_bundle(&self, path: &Path) -> bool {
+        let Ok(Some(manifest)) = Manifest::read(path) else { return false };
+        let expected = match &manifest.host {
+            Some(host) => self.host_bundle(&host.name),
+            None => self.client_bundle(&manifest.name),
+        };
+        manifest.cluster == self.plan.id && expected == path
+    }
+
+    fn require_own_or_unused(&self, bundle: &Path) -> Result<(), Failure> {
+        // No file of a bundle is hidden, but an interrupted command leaves a hidden temporary file.
+        let is_hidden = |entry: DirEntry| entry.file_name().as_encoded_bytes().starts_with(b".");
+        let is_empty = bundle.read_dir().is_ok_and(|mut entries| entries.all(|it| it.is_ok_and(is_hidden)));
+        if !files::is_taken(bundle) || is_empty || self.is_own_bundle(bundle) {
+            return Ok(());
+        }
+        // A manifest that is damaged, or from a newer version, has a more exact error.
+        Manifest::read(bundle)?;
+        Err(refusal(
+            format!(
+                "nothing was changed: {} exists, but is not this cluster's bundle of that name",
+                bundle.display()
+            ),
+            "Move it to another place, and run this command again.",
+        ))
     }
 
     /// Moves the bundles that the description no longer has to `removed`, so that nobody installs them by mistake.
-    fn retire(&self, kind: &str, wanted: &[String]) -> Result<(), Failure> {
+    fn retire(&self, kind: &str, wanted: &[PathBuf]) -> Result<(), Failure> {
         for entry in self.path.join(kind).read_dir().into_iter().flatten().flatten() {
-            if entry.path().is_dir() && !wanted.iter().any(|name| entry.file_name() == name.as_str()) {
+            if !wanted.contains(&entry.path()) && self.is_own_bundle(&entry.path()) {
                 let removed = self.path.join("removed");
                 files::create_directory(&removed)?;
                 let moved = std::fs::rename(entry.path(), files::old_name(&removed.join(entry.file_name())));
@@ -167,6 +203,11 @@ impl Directory {
 
     fn write_host(&self, host: &Host, ca: &Signer, etcd_ca: Option<&Signer>) -> Result<(), Failure> {
         let (plan, bundle) = (&self.plan, self.host_bundle(&host.name));
+        let mut manifest = Manifest::new(&plan.id, host.name.as_str());
+        let peers =
+            plan.hosts_of(Service::Etcd).filter(|peer| host.runs(Service::Etcd) && **peer != host.name);
+        (manifest.etcd_peers, manifest.host) = (peers.cloned().collect(), Some(host.clone()));
+        manifest.write(&bundle)?;
         let tls = bundle.join("tls");
         let valid_for = parse_validity(&plan.valid_for).map_err(usage_error)?;
         let subject =
@@ -202,11 +243,7 @@ impl Directory {
                 false => files::remove(&path)?,
             }
         }
-        let mut manifest = Manifest::new(&plan.id, host.name.as_str());
-        let peers =
-            plan.hosts_of(Service::Etcd).filter(|peer| host.runs(Service::Etcd) && **peer != host.name);
-        (manifest.etcd_peers, manifest.host) = (peers.cloned().collect(), Some(host.clone()));
-        manifest.write(&bundle)
+        Ok(())
     }
 
     fn write_client(&self, client: &Client, ca: &Signer) -> Result<(), Failure> {
@@ -225,8 +262,8 @@ impl Directory {
             parse_validity(client.valid_for.as_ref().unwrap_or(&self.plan.valid_for)).map_err(usage_error)?;
         let bundle = self.client_bundle(&client.name);
         let subject = Subject { file: "client", hosts: &hosts, identity: Some(identity), valid_for };
-        self.write_client_files(&bundle, &subject, ca)?;
-        Manifest::new(&self.plan.id, &client.name).write(&bundle)
+        Manifest::new(&self.plan.id, &client.name).write(&bundle)?;
+        self.write_client_files(&bundle, &subject, ca)
     }
 
     fn node_identity(&self, id: u64) -> String {
@@ -285,11 +322,6 @@ impl Subject<'_> {
             faults.is_ok_and(|faults| faults.iter().all(|fault| fault.kind == FaultKind::Time))
         })
     }
-}
-
-/// Quotes a path for a command that a message offers.
-pub fn shell_word(path: &Path) -> String {
-    quote(&path.to_string_lossy())
 }
 
 fn lock(path: &Path) -> Result<File, Failure> {

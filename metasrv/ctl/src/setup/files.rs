@@ -1,9 +1,9 @@
 //! Reads and writes the files of bundles. A file appears whole or not at all, and is never readable by others.
 
 use std::fmt::Display;
-use std::fs::{DirBuilder, Permissions};
+use std::fs::Permissions;
 use std::io::{ErrorKind, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, fchown};
+use std::os::unix::fs::{PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
 use metasrv_base::durable;
@@ -44,6 +44,21 @@ pub fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, Failure> {
 pub fn read(path: &Path) -> Result<Vec<u8>, Failure> {
     read_if_exists(path)?
         .ok_or_else(|| Failure::new(Exit::NotFound, format!("{} does not exist", path.display())))
+}
+
+/// Returns the content of a file of CA certificates, which other machines get. Fails if it also has a private key.
+pub fn read_ca(path: &Path) -> Result<Vec<u8>, Failure> {
+    let content = read(path)?;
+    if metasrv_settings::decode(&content).is_ok_and(|text| text.contains("PRIVATE KEY-----")) {
+        return Err(super::refusal(
+            format!(
+                "nothing was changed: {} has a private key, which the bundles would spread",
+                path.display()
+            ),
+            "Use a file that has only the CA's certificates.",
+        ));
+    }
+    Ok(content)
 }
 
 /// Returns the text of a file that an editor may have saved, or `None` if it does not exist.
@@ -89,8 +104,7 @@ pub fn list(directory: &Path) -> Result<Vec<String>, Failure> {
 
 /// Creates a directory and its parents, for their owner only.
 pub fn create_directory(path: &Path) -> Result<(), Failure> {
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    created.and_then(|()| durable::create_dir_all(path)).map_err(|error| failure(path, error))
+    durable::create_dir_all(path).map_err(|error| failure(path, error))
 }
 
 /// Writes a file, and replaces any earlier one.
@@ -115,13 +129,18 @@ pub fn remove(path: &Path) -> Result<(), Failure> {
     }
 }
 
+/// Returns whether anything has this name, even a symbolic link without a target.
+pub fn is_taken(path: &Path) -> bool {
+    path.symlink_metadata().is_ok()
+}
+
 /// Returns an unused name for keeping an old version of `path`.
 pub fn old_name(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".old");
     let mut numbered = (1..u32::MAX).map(|number| PathBuf::from(format!("{}.{number}", name.display())));
-    let first = Some(PathBuf::from(&name)).filter(|it| !it.exists());
-    first.or_else(|| numbered.find(|it| !it.exists())).unwrap_or_default()
+    let first = Some(PathBuf::from(&name)).filter(|it| !is_taken(it));
+    first.or_else(|| numbered.find(|it| !is_taken(it))).unwrap_or_default()
 }
 
 /// Writes `content` to a temporary file beside `path`.

@@ -4,9 +4,10 @@ use std::path::{Path, PathBuf};
 
 use metasrv_base::config::setting::Flags;
 use metasrv_base::config::{self, StoreConfig};
+use metasrv_settings::shell::quote_path;
 use metasrv_settings::{address, clean};
 
-use super::directory::{Directory, shell_word};
+use super::directory::Directory;
 use super::files::{self, FORMAT};
 use super::host_name::HostName;
 use super::plan::{Client, Host, Plan, Role, Service, Table};
@@ -76,7 +77,7 @@ pub fn init(args: &InitArgs) -> Result<(), Failure> {
         operator.display(),
         directory.authority().display(),
         if directory.plan.has_own_etcd() { " --etcd FILE" } else { "" },
-        shell_word(&operator),
+        quote_path(&operator),
     ));
     Ok(())
 }
@@ -109,7 +110,8 @@ fn etcd_settings(
     settings.extend(args.prefix.as_ref().map(|_| ("prefix".to_owned(), config.prefix.into())));
     settings.extend(args.etcd_user.as_deref().map(|user| ("etcd-user".to_owned(), clean(user).into())));
     for (setting, name, path) in files() {
-        attachments.push((name, files::read(path)?));
+        attachments
+            .push((name, if setting == "etcd-tls-ca" { files::read_ca(path)? } else { files::read(path)? }));
         settings.insert(setting.to_owned(), installed_path(name).into());
     }
     if let (true, StoreConfig::Etcd { endpoints }) = (is_existing, config.store) {
@@ -160,7 +162,7 @@ fn storage_settings(
     }
     let ca = variable("AWS_CA_BUNDLE");
     if let Some(path) = &ca {
-        attachments.push(("storage-ca.pem", files::read(Path::new(path))?));
+        attachments.push(("storage-ca.pem", files::read_ca(Path::new(path))?));
     }
     let variables = [
         ("DATANODE_STORAGE", Some(parse_bucket(storage).map_err(usage_error)?)),

@@ -51,8 +51,10 @@ impl Manifest {
         files::read_toml(&directory.join(MANIFEST_FILE))
     }
 
-    /// Writes the description into `directory`.
+    /// Creates `directory`, and writes the description into it. Call this first, so that the files of an interrupted
+    /// command have a known owner.
     pub fn write(&self, directory: &Path) -> Result<(), Failure> {
+        files::create_directory(directory)?;
         let path = directory.join(MANIFEST_FILE);
         files::write(
             &path,

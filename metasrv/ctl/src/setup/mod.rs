@@ -6,12 +6,12 @@
 
 mod changes;
 mod directory;
-mod files;
-mod host_name;
+pub(crate) mod files;
+pub(crate) mod host_name;
 mod init;
 mod install;
 mod manifest;
-mod plan;
+pub(crate) mod plan;
 mod settings;
 
 pub use changes::{change_hosts, issue, renew};

@@ -243,6 +243,10 @@ impl Plan {
         if let Some(name) = self.replica.keys().find(|name| !known().any(|known| known == *name)) {
             return Err(format!("[replica]: {}", unknown_name("setting", name, known())));
         }
+        // `metactl install` merges settings line by line.
+        if let Some((name, _)) = self.replica.iter().find(|(_, value)| value.to_string().contains('\n')) {
+            return Err(format!("the value of {name} must be one line of text"));
+        }
         for (name, value) in self.etcd.iter().chain(&self.datanode) {
             let is_variable = |byte: u8| byte.is_ascii_uppercase() || byte.is_ascii_digit() || byte == b'_';
             if !name.starts_with(|it: char| it.is_ascii_uppercase()) || !name.bytes().all(is_variable) {

@@ -1,15 +1,17 @@
 //! Installs a client's bundle as the default of the current user.
 
+use std::path::Path;
+
 use metasrv_settings::bundle::{self, REPLICAS_FILE, TLS_FILES};
+use metasrv_settings::shell::flag;
 use metasrv_tls::CertificateUsage;
 
 use super::checks;
 use crate::cli::InstallArgs;
 use crate::exit::{Exit, Failure};
 use crate::output::print_stderr;
-use crate::setup::directory::shell_word;
 use crate::setup::files::{self, Access};
-use crate::setup::manifest::Manifest;
+use crate::setup::manifest::{MANIFEST_FILE, Manifest};
 use crate::setup::refusal;
 
 /// Copies the bundle to the user's configuration directory.
@@ -29,20 +31,28 @@ pub fn install(manifest: &Manifest, args: &InstallArgs) -> Result<(), Failure> {
     for name in TLS_FILES.into_iter().chain([REPLICAS_FILE]) {
         contents.push((name, files::read(&args.source.join(name))?));
     }
-    let earlier = Manifest::read(&target)?;
-    if let Some(other) = earlier.filter(|it| !it.has_same_holder(manifest)) {
+    let obstacle = match Manifest::read(&target)? {
+        Some(earlier) if earlier.has_same_holder(manifest) => None,
+        Some(other) => Some(format!("the bundle {} of {}", other.name, other.cluster)),
+        None => present_files(&target).next().map(|name| format!("a file {name} that is not from a bundle")),
+    };
+    if let Some(obstacle) = obstacle {
         if !args.replace {
             return Err(refusal(
-                format!("{} already holds the bundle {} of {}", target.display(), other.name, other.cluster),
+                format!("{} already holds {obstacle}", target.display()),
                 format!(
-                    "Add --replace, or pass this one to each command as --bundle {}.",
-                    shell_word(&args.source)
+                    "Add --replace, or pass this one to each command as {}.",
+                    flag("bundle", &args.source.to_string_lossy())
                 ),
             ));
         }
-        std::fs::rename(&target, files::old_name(&target)).map_err(|error| files::failure(&target, error))?;
+        let old = files::old_name(&target);
+        files::create_directory(&old)?;
+        for name in present_files(&target) {
+            std::fs::rename(target.join(name), old.join(name))
+                .map_err(|error| files::failure(&target, error))?;
+        }
     }
-    files::create_directory(&target)?;
     manifest.write(&target)?;
     contents
         .iter()
@@ -53,4 +63,10 @@ pub fn install(manifest: &Manifest, args: &InstallArgs) -> Result<(), Failure> {
         target.display()
     ));
     Ok(())
+}
+
+/// Returns the names of a client's bundle that are taken in `directory`.
+fn present_files(directory: &Path) -> impl Iterator<Item = &'static str> {
+    let names = [REPLICAS_FILE].into_iter().chain(TLS_FILES).chain([MANIFEST_FILE]);
+    names.filter(|name| files::is_taken(&directory.join(name)))
 }

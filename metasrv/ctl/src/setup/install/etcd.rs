@@ -3,8 +3,6 @@
 //! A member with data resumes. One without joins the cluster that its peers run, in place of any lost member. If the
 //! peers run none, it forms a new cluster with them.
 
-use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -116,11 +114,9 @@ fn has_data() -> bool {
 }
 
 /// Copies the program to where the systemd unit runs it.
-pub fn install_program(program: &Path) -> Result<(), Failure> {
+pub fn install_program(program: &Path, machine: &Machine) -> Result<(), Failure> {
     let directory = Path::new(PROGRAM_DIRECTORY);
-    std::fs::create_dir_all(directory)
-        .and_then(|()| std::fs::set_permissions(directory, Permissions::from_mode(0o755)))
-        .map_err(|error| files::failure(directory, error))?;
+    machine.provide_directory(directory, 0o755)?;
     files::write(&directory.join("etcd"), files::read(program)?, Access::Program)
 }
 

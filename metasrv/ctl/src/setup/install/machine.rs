@@ -1,7 +1,7 @@
 //! The machine on which a host's bundle is installed: its directories, its programs and its systemd.
 
 use std::fs::Permissions;
-use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -78,16 +78,23 @@ impl Machine {
 
     /// Creates the directories of the settings and the certificates, so that the services can enter them.
     pub fn create_directories(&self) -> Result<(), Failure> {
-        let parents = [Path::new(PACKAGE_SETTINGS), &self.settings].map(|path| (path, 0o755));
-        for (path, mode) in
-            parents.into_iter().filter(|(path, _)| !path.exists()).chain([(Path::new(HOST_DIRECTORY), 0o750)])
-        {
-            std::fs::create_dir_all(path)
-                .and_then(|()| chown(path, None, Some(self.group)))
-                .and_then(|()| std::fs::set_permissions(path, Permissions::from_mode(mode)))
-                .map_err(|error| files::failure(path, error))?;
-        }
-        Ok(())
+        self.provide_directory(Path::new(PACKAGE_SETTINGS), 0o755)?;
+        self.provide_directory(&self.settings, 0o755)?;
+        self.provide_directory(Path::new(HOST_DIRECTORY), 0o750)
+    }
+
+    /// Creates a directory with `mode`. An existing one changes only if the services could not enter it.
+    pub fn provide_directory(&self, path: &Path, mode: u32) -> Result<(), Failure> {
+        let search_bit = |group| if group == self.group { 0o010 } else { 0o001 };
+        let mode = match path.metadata() {
+            Ok(existing) if existing.mode() & search_bit(existing.gid()) != 0 => return Ok(()),
+            Ok(existing) => existing.mode() | 0o050,
+            Err(_) => mode,
+        };
+        std::fs::create_dir_all(path)
+            .and_then(|()| chown(path, None, Some(self.group)))
+            .and_then(|()| std::fs::set_permissions(path, Permissions::from_mode(mode)))
+            .map_err(|error| files::failure(path, error))
     }
 
     /// Returns whether systemd runs `service`.

@@ -9,7 +9,7 @@ mod etcd;
 mod machine;
 mod services;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use metasrv_settings::bundle::HOST_DIRECTORY;
@@ -28,7 +28,8 @@ use machine::Machine;
 /// Time limit of the command without `--timeout`.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The directory with the files of the bundle that was installed last. They show what a new bundle changes.
+/// The directory with the files of the bundle that was installed last. They show what a new bundle changes,
+/// and which files on the host are from a bundle.
 const RECORD: &str = "/etc/metasrv/installed";
 
 /// The files that etcd reads only when it starts, other than its settings.
@@ -41,6 +42,8 @@ struct SettingsFile {
     bundled: String,
     /// The file as it will be on the host, with the edits that were made there.
     merged: String,
+    /// Whether `merged` includes the file that is on the host now.
+    keeps_edits: bool,
     needs_restart: bool,
 }
 
@@ -107,9 +110,8 @@ async fn install_host(
     if let Some(program) = program {
         // Without this record, a repeated command still restarts etcd.
         files::remove(&record.join(ETCD_TRUST))?;
-        etcd::install_program(&program)?;
+        etcd::install_program(&program, &machine)?;
     }
-    files::create_directory(record)?;
     manifest.write(record)?;
     if let Some(member) = &member {
         member.prepare(start, &machine, deadline).await?;
@@ -163,53 +165,49 @@ fn merge_settings(
     let bundled = files::read_text(&bundle.join(name))?.ok_or_else(missing)?;
     let earlier = files::read_text(&Path::new(RECORD).join(name))?.filter(|_| is_update);
     let (Some(earlier), Some(present)) = (earlier, files::read_text(&machine.settings.join(name))?) else {
-        return Ok(SettingsFile { service, merged: bundled.clone(), bundled, needs_restart: true });
+        return Ok(SettingsFile {
+            service,
+            merged: bundled.clone(),
+            bundled,
+            keeps_edits: false,
+            needs_restart: true,
+        });
     };
     let changes = settings::changes(&earlier, &bundled);
     // A member of etcd reads these only at its first start.
     let needs_restart = changes.keys().any(|name| !name.starts_with("ETCD_INITIAL_"));
     let merged = settings::merge(&present, &changes);
-    Ok(SettingsFile { service, bundled, merged, needs_restart })
+    Ok(SettingsFile { service, bundled, merged, keeps_edits: true, needs_restart })
 }
 
-/// Writes the certificates and settings. The first installation keeps the files that it replaces.
+/// Writes the certificates and settings.
 fn write_files(
     bundle: &Path,
     settings: &[SettingsFile],
     machine: &Machine,
     is_update: bool,
 ) -> Result<(), Failure> {
-    let group = Access::Group(machine.group);
-    let mut wanted: Vec<(PathBuf, Vec<u8>, Access)> = Vec::new();
+    let (group, record) = (Access::Group(machine.group), Path::new(RECORD));
+    machine.create_directories()?;
+    files::create_directory(&record.join("tls"))?;
+    let copy = |name: &Path, path: &Path, access| {
+        let content = files::read(&bundle.join(name))?;
+        let own = files::read_if_exists(&record.join(name))?.filter(|_| is_update);
+        replace_file(path, &content, own.as_deref(), access)?;
+        files::write(&record.join(name), content, Access::Owner)
+    };
     for name in files::list(&bundle.join("tls"))? {
-        wanted.push((
-            Path::new(HOST_DIRECTORY).join(&name),
-            files::read(&bundle.join("tls").join(&name))?,
-            group,
-        ));
+        copy(&Path::new("tls").join(&name), &Path::new(HOST_DIRECTORY).join(&name), group)?;
     }
     for file in settings {
         // systemd reads the other files as root, and they may hold the bucket's key.
         let access = if file.service == Service::Replica { group } else { Access::Owner };
-        wanted.push((
-            machine.settings.join(file.service.settings_file()),
-            file.merged.clone().into(),
-            access,
-        ));
+        let path = machine.settings.join(file.service.settings_file());
+        let own = files::read_if_exists(&path)?.filter(|_| file.keeps_edits);
+        replace_file(&path, file.merged.as_bytes(), own.as_deref(), access)?;
         if file.service == Service::Datanode {
-            wanted.push((machine.settings.join(SWEEP_FILE), files::read(&bundle.join(SWEEP_FILE))?, access));
+            copy(Path::new(SWEEP_FILE), &machine.settings.join(SWEEP_FILE), access)?;
         }
-    }
-    machine.create_directories()?;
-    for (path, content, access) in wanted {
-        match files::read_if_exists(&path)? {
-            Some(present) if present != content && !is_update => {
-                files::write(&files::old_name(&path), present, Access::Owner)?;
-            }
-            Some(present) if present == content && is_update => continue,
-            _ => {}
-        }
-        files::write(&path, content, access)?;
     }
     if !is_update {
         for service in [Service::Etcd, Service::Replica, Service::Datanode] {
@@ -219,8 +217,46 @@ fn write_files(
     Ok(())
 }
 
+/// Gives `path` this `content`. Keeps a copy of the present file, unless it has the content that is known as `own`.
+fn replace_file(path: &Path, content: &[u8], own: Option<&[u8]>, access: Access) -> Result<(), Failure> {
+    match files::read_if_exists(path)? {
+        Some(present) if present == content && own.is_some() => return Ok(()),
+        Some(present) if present != content && own != Some(&present) => {
+            let old = files::old_name(path);
+            files::write(&old, present, Access::Owner)?;
+            print_stderr(&format!("kept the earlier {} as {}", path.display(), old.display()));
+        }
+        _ => {}
+    }
+    files::write(path, content, access)
+}
+
 /// Returns the services that an earlier bundle has started.
 fn recorded_services() -> impl Iterator<Item = Service> {
     let services = [Service::Datanode, Service::Replica, Service::Etcd].into_iter();
     services.filter(|service| Path::new(RECORD).join(service.settings_file()).exists())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replaced_file_is_kept_unless_it_is_from_a_bundle() {
+        for (present, own, is_kept) in [
+            ("earlier", Some("earlier"), false),
+            ("edited", Some("earlier"), true),
+            ("foreign", None, true),
+            ("new", None, false),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            let [path, old, older] = ["key", "key.old.1", "key.old"].map(|name| directory.path().join(name));
+            std::fs::write(&path, present).unwrap();
+            std::os::unix::fs::symlink("nowhere", &older).unwrap();
+            replace_file(&path, b"new", own.map(str::as_bytes), Access::Owner).unwrap();
+            assert_eq!(std::fs::read_to_string(&path).unwrap(), "new");
+            assert_eq!(std::fs::read_to_string(&old).ok().as_deref(), is_kept.then_some(present));
+            assert!(older.is_symlink());
+        }
+    }
 }
