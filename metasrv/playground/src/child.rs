@@ -6,6 +6,7 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{ExitCode, ExitStatus, Stdio};
@@ -173,7 +174,8 @@ impl Child {
         }
         let label = self.label();
         let failed = |error: std::io::Error| format!("cannot start {label}: {error}");
-        let log = File::options().create(true).append(true).open(&self.recipe.log).map_err(failed)?;
+        let log =
+            File::options().create(true).append(true).mode(0o600).open(&self.recipe.log).map_err(failed)?;
         let mut command = command(metasrv, &self.recipe.program, &self.recipe.arguments);
         command.current_dir(&self.recipe.directory);
         for (name, _) in std::env::vars_os() {

@@ -105,9 +105,9 @@ impl Cluster {
 
     /// Plans etcd. Returns the flags with which a replica uses it.
     fn plan_etcd(&mut self, program: &Path) -> Result<Vec<String>, String> {
-        let (client, peer) = (self.ports.take()?, self.ports.take()?);
+        let client = self.ports.take()?;
         let scheme = if self.certificates.is_some() { "https" } else { "http" };
-        let mut arguments = etcd_arguments(&self.directory("e1"), scheme, client, peer);
+        let mut arguments = etcd_arguments(&self.directory("e1"), scheme, client);
         arguments.extend(self.certificates.iter().flat_map(Certificates::etcd_flags));
         let recipe = self.recipe("e1", program, arguments);
         self.children.push(Child::new("e1".to_owned(), ChildKind::Etcd, client, None, recipe));
@@ -287,8 +287,10 @@ fn flags(pairs: &[(&str, String)]) -> Vec<String> {
     pairs.iter().flat_map(|(flag, value)| [(*flag).to_owned(), value.clone()]).collect()
 }
 
-fn etcd_arguments(directory: &str, scheme: &str, client: u16, peer: u16) -> Vec<String> {
-    let (client, peer) = (format!("{scheme}://127.0.0.1:{client}"), format!("http://127.0.0.1:{peer}"));
+/// Returns the flags of an etcd that no web page in the user's browser can use.
+fn etcd_arguments(directory: &str, scheme: &str, client: u16) -> Vec<String> {
+    // A peer port checks no host name. This URL is a socket file in etcd's working directory.
+    let (client, peer) = (format!("{scheme}://127.0.0.1:{client}"), "unix://e1-peer:0");
     vec![
         "--name=e1".to_owned(),
         format!("--data-dir={directory}"),
@@ -299,6 +301,11 @@ fn etcd_arguments(directory: &str, scheme: &str, client: u16, peer: u16) -> Vec<
         format!("--initial-cluster=e1={peer}"),
         "--initial-cluster-state=new".to_owned(),
         "--logger=zap".to_owned(),
+        // CORS only hides responses. A page could still write through the gateway, with a form or a WebSocket.
+        "--enable-grpc-gateway=false".to_owned(),
+        format!("--cors={client}"),
+        // Rejects a foreign name that resolves to loopback (DNS rebinding).
+        "--host-whitelist=127.0.0.1,localhost".to_owned(),
     ]
 }
 

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use metasrv_settings::shell::quote;
+use metasrv_settings::shell::{quote, quote_path};
 
 use super::DIR_ENV_VAR;
 use super::certificates::Certificates;
@@ -116,10 +116,6 @@ fn export_command(addrs: &[String], certificates: Option<&Path>) -> String {
     format!("export {}", variables.join(" "))
 }
 
-fn quote_path(path: &Path) -> String {
-    quote(&path.display().to_string())
-}
-
 /// Breaks a shell command into lines of at most `width` columns, joined by backslashes. Breaks only between
 /// words. Returns `None` if one word is too long for a line.
 pub fn wrap_command(command: &str, width: usize) -> Option<Vec<String>> {
@@ -127,11 +123,18 @@ pub fn wrap_command(command: &str, width: usize) -> Option<Vec<String>> {
     if command.chars().count() <= width {
         return Some(vec![command.to_owned()]);
     }
-    let (mut is_quoted, mut is_escaped) = (false, false);
+    let (mut open_quote, mut is_escaped) = (None, false);
     let mut words = command.split(|character| {
-        is_quoted ^= character == '\'' && !is_escaped;
-        is_escaped = character == '\\' && !is_quoted;
-        character == ' ' && !is_quoted
+        match (open_quote, character) {
+            _ if is_escaped => {}
+            (None, '\'' | '"') => open_quote = Some(character),
+            // Within `"$(…)"`, spaces separate words again. `quote` never puts a `$` between double quotes.
+            (Some('"'), '$') => open_quote = None,
+            (Some(open), _) if open == character => open_quote = None,
+            _ => {}
+        }
+        is_escaped = character == '\\' && !is_escaped && open_quote != Some('\'');
+        character == ' ' && open_quote.is_none()
     });
     let (mut lines, mut line) = (Vec::new(), words.next()?.to_owned());
     for word in words {
@@ -176,7 +179,12 @@ mod tests {
     fn a_command_is_wrapped_between_words_and_never_inside_quotes() {
         let command = format!("export A={} B=2", quote("it's a b"));
         assert_eq!(wrap_command(&command, 80).unwrap(), [command.as_str()]);
-        assert_eq!(wrap_command(&command, 20).unwrap(), ["export \\", r"  A='it'\''s a b' \", "  B=2"]);
+        assert_eq!(wrap_command(&command, 18).unwrap(), ["export \\", r#"  A="it's a b" \"#, "  B=2"]);
         assert_eq!(wrap_command(&command, 12), None);
+        for text in ["a b", "a\" b", "it's \" $5 \\ !"] {
+            let lines =
+                wrap_command(&format!("eval \"$(some-long-program-name {} x)\"", quote(text)), 32).unwrap();
+            assert!(lines.iter().any(|line| line.contains(&quote(text))), "{lines:?}");
+        }
     }
 }

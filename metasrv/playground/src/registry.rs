@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! DIR                          --dir, METASRV_PLAYGROUND_DIR, or metasrv-playground-UID in the temporary directory
+//! ├── .created-by-playground   lets the last playground remove DIR
 //! ├── playground-PID/          one per playground; removed when the playground exits
 //! │   ├── control.sock         control socket; has no listener if the playground was killed
 //! │   └── data/                logs and data
@@ -13,9 +14,9 @@
 //! liveness.
 
 use std::cmp::Reverse;
-use std::fs::{DirBuilder, File, TryLockError};
+use std::fs::{DirBuilder, File, Metadata, TryLockError};
 use std::io::ErrorKind;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -32,6 +33,10 @@ const MAX_REGISTER_ATTEMPTS: usize = 5;
 const PREFIX: &str = "playground-";
 /// File name of the control socket in a playground's directory.
 const SOCKET: &str = "control.sock";
+/// Name of the directory of logs and data in a playground's directory.
+const DATA: &str = "data";
+/// Name of the empty file that marks a registry directory which a playground has created, and may remove.
+const MARKER: &str = ".created-by-playground";
 /// Maximum length in bytes of a Unix socket path, limited by the size of `sockaddr_un`.
 const MAX_SOCKET_PATH_BYTES: usize = 107;
 
@@ -111,8 +116,10 @@ impl Registry {
             let cannot = |error: std::io::Error| format!("cannot use {}: {error}", own.display());
             let listener = UnixListener::bind(&socket).map_err(cannot)?;
             let data = match data {
-                DataRetention::Removed => own.join("data"),
+                DataRetention::Removed => own.join(DATA),
                 DataRetention::Kept => {
+                    // The registry directory now outlives all playgrounds. It may never have had the marker.
+                    let _ = std::fs::remove_file(self.dir.join(MARKER));
                     let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
                     self.dir.join(format!("kept-{}-{pid}", now.replace(':', "-")))
                 }
@@ -173,18 +180,21 @@ impl Registry {
             let name = entry.file_name();
             let pid =
                 name.to_str().and_then(|name| name.strip_prefix(PREFIX)).and_then(|pid| pid.parse().ok());
-            let Some(pid) = pid else { continue };
+            let Some(pid) = pid.filter(|_| entry.metadata().is_ok_and(|it| is_own_directory(&it))) else {
+                continue;
+            };
             let socket = entry.path().join(SOCKET);
-            match std::fs::symlink_metadata(&socket) {
-                Ok(metadata) if has_listener(&socket).await => {
-                    let since = metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH);
-                    found.push(RunningPlayground { pid, socket, since });
-                }
+            // A directory without the socket may belong to another program.
+            let Some(metadata) = socket.symlink_metadata().ok().filter(|it| it.file_type().is_socket())
+            else {
+                continue;
+            };
+            if has_listener(&socket).await {
+                let since = metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH);
+                found.push(RunningPlayground { pid, socket, since });
+            } else {
                 // If the removal fails, the next sweep retries it.
-                Ok(_) => drop(std::fs::remove_dir_all(entry.path())),
-                // A directory without a socket may belong to another program, so remove it only if it is
-                // empty.
-                Err(_) => drop(std::fs::remove_dir(entry.path())),
+                let _ = remove_playground(&entry.path());
             }
         }
         found.sort_by_key(|found: &RunningPlayground| Reverse((found.since, found.pid)));
@@ -193,23 +203,38 @@ impl Registry {
 }
 
 impl PlaygroundHome {
-    /// Removes the playground's directory, and the registry directory if it is then empty. Returns an error
-    /// if the playground's directory cannot be removed.
+    /// Removes the playground's files, and the registry directory if a playground has created it and it is then
+    /// empty. Returns an error if the playground's files cannot be removed.
     pub async fn deregister(self) -> Result<(), String> {
         let lock = self.registry.lock().await?;
-        let removed = std::fs::remove_dir_all(&self.own);
-        // This fails harmlessly if the registry still holds other playgrounds or kept data.
-        let _ = std::fs::remove_dir(&self.registry.dir);
-        drop(lock);
-        match removed {
-            // The control socket is already closed, so another process may have removed the directory as
-            // stale.
-            Err(error) if error.kind() != ErrorKind::NotFound => {
-                Err(format!("cannot remove {}: {error}", self.own.display()))
-            }
-            _ => Ok(()),
+        let (removed, dir) = (remove_playground(&self.own), &self.registry.dir);
+        if dir.read_dir().is_ok_and(|entries| entries.count() == 1)
+            && std::fs::remove_file(dir.join(MARKER)).is_ok()
+        {
+            // This fails harmlessly if another program has just added a file.
+            let _ = std::fs::remove_dir(dir);
         }
+        drop(lock);
+        removed.map_err(|error| format!("cannot remove {}: {error}", self.own.display()))
     }
+}
+
+/// Removes the data and the socket of the playground in `dir`, and `dir` itself unless it has other files.
+fn remove_playground(dir: &Path) -> std::io::Result<()> {
+    // Once the socket has no listener, another process may have removed the files as stale.
+    let ignore = |kinds: &[ErrorKind], removed: std::io::Result<()>| match removed {
+        Err(error) if kinds.contains(&error.kind()) => Ok(()),
+        removed => removed,
+    };
+    ignore(&[ErrorKind::NotFound], std::fs::remove_dir_all(dir.join(DATA)))?;
+    // The socket goes last, because it is the proof of ownership for a later sweep.
+    ignore(&[ErrorKind::NotFound], std::fs::remove_file(dir.join(SOCKET)))?;
+    ignore(&[ErrorKind::NotFound, ErrorKind::DirectoryNotEmpty], std::fs::remove_dir(dir))
+}
+
+/// Returns whether this is a directory of the current user, and not a link to one.
+fn is_own_directory(metadata: &Metadata) -> bool {
+    metadata.is_dir() && metadata.uid() == rustix::process::getuid().as_raw()
 }
 
 /// Returns whether the socket has a listener. Only a refused connection or a missing socket counts as no
@@ -226,19 +251,20 @@ async fn has_listener(socket: &Path) -> bool {
 fn make_private(dir: &Path) -> Result<(), String> {
     let failed = |error: std::io::Error| format!("cannot use {}: {error}", dir.display());
     if let Some(parent) = dir.parent() {
-        std::fs::create_dir_all(parent).map_err(failed)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(parent).map_err(failed)?;
     }
     match DirBuilder::new().mode(0o700).create(dir) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(failed(error)),
-        _ => {}
+        Err(_) => {}
+        // Without the marker, an empty directory merely stays behind.
+        Ok(()) => drop(File::options().write(true).create_new(true).mode(0o600).open(dir.join(MARKER))),
     }
     let metadata = match std::fs::symlink_metadata(dir) {
         // The directory was removed concurrently. The caller retries.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         read => read.map_err(failed)?,
     };
-    let ours = metadata.uid() == rustix::process::getuid().as_raw();
-    if !metadata.is_dir() || !ours {
+    if !is_own_directory(&metadata) {
         return Err(format!(
             "{} is not a directory that you own. Choose another one with --dir",
             dir.display()
@@ -280,20 +306,34 @@ mod tests {
         assert!(data.is_dir());
     }
 
-    /// Checks that a sweep removes a directory with a dead socket and an empty directory, but leaves
-    /// unrelated files alone.
+    #[tokio::test]
+    async fn a_directory_that_the_user_has_created_stays() {
+        let dir = tempfile::tempdir().unwrap();
+        let home = Registry::new(Some(dir.path())).unwrap().register(DataRetention::Removed).await.unwrap();
+        home.deregister().await.unwrap();
+        assert_eq!(dir.path().read_dir().unwrap().count(), 0);
+    }
+
+    /// Checks that a sweep removes only the data and the socket of a playground whose socket has no listener.
     #[tokio::test]
     async fn only_what_killed_playgrounds_left_is_removed() {
         let dir = tempfile::tempdir().unwrap();
-        for name in ["playground-1/data", "playground-2", "playground-3/theirs", "playground-x", "7"] {
-            std::fs::create_dir_all(dir.path().join(name)).unwrap();
+        let path = |name: &str| dir.path().join(name);
+        let foreign =
+            ["playground-2", "playground-3/data", "playground-4/theirs", "playground-x/data", "7/data"];
+        for name in foreign.iter().chain(&["playground-1/data", "playground-4/data"]) {
+            std::fs::create_dir_all(path(name)).unwrap();
         }
-        drop(UnixListener::bind(dir.path().join("playground-1").join(SOCKET)).unwrap());
+        for name in ["playground-1", "playground-4", "playground-x", "7"] {
+            drop(UnixListener::bind(path(name).join(SOCKET)).unwrap());
+        }
+        std::fs::write(path("playground-3").join(SOCKET), "").unwrap();
+        std::os::unix::fs::symlink("7", path("playground-5")).unwrap();
         assert_eq!(Registry::new(Some(dir.path())).unwrap().running().await.unwrap(), []);
-        let mut left: Vec<_> =
-            std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-        left.sort();
-        assert_eq!(left, ["7", "playground-3", "playground-x"]);
+        assert!(!path("playground-1").exists() && !path("playground-4/data").exists());
+        for name in foreign.iter().chain(&["playground-5"]) {
+            assert!(path(name).exists(), "{name}");
+        }
     }
 
     #[tokio::test]
