@@ -181,7 +181,11 @@ proptest! {
                 _ => {}
             }
             let exact = ["storage", "regions/00000000000000000009"].map(|path| (path.to_owned(), Bytes::from("theirs")));
-            for object in foreign.into_iter().filter(|(path, _)| !path.starts_with("scratch/")).chain(exact) {
+            // A restore passes over `scratch/`, and over an empty object that stands for a region's folder.
+            let is_passed = |(path, content): &(String, Bytes)| {
+                path.starts_with("scratch/") || (path == "db/7" && content.is_empty())
+            };
+            for object in foreign.into_iter().filter(|object| !is_passed(object)).chain(exact) {
                 let target = original.copy();
                 let planted = plant(&target, &Objects::from([object])).await;
                 let before = all_objects(&target).await;
