@@ -1,10 +1,11 @@
 //! The errors of this crate, and their gRPC status codes.
 
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use datanode::prelude::Status;
 use datanode::{Epoch, NotWritable, RegionError, RegionId};
+use tokio::time::Instant;
 
 use crate::diagnosis;
 use crate::mutex::lock;

@@ -89,7 +89,7 @@ fn abandoned_storage_checks_hold_one_thread() {
     let runtime = builder.enable_time().max_blocking_threads(2).build().unwrap();
     let (opened, checked) = runtime.block_on(async {
         let (short, long) = (Duration::from_millis(20), Duration::from_secs(20));
-        let (release, released) = std::sync::mpsc::channel::<()>();
+        let (release, released) = std::sync::mpsc::sync_channel::<()>(0);
         let hung = run_blocking(&regions.check_permit, move || Ok(released.recv().is_ok()));
         assert!(tokio::time::timeout(short, hung).await.is_err());
         for _ in 0..5 {

@@ -231,7 +231,7 @@ mod tests {
         let far = ["0.0.0.0", "[::]", "[::ffff:0.0.0.0]", "10.0.0.1", "[::ffff:10.0.0.1]", "[fd00::1]"];
         let ips = [&near[..], &far.map(|ip| (ip, true))].concat();
         // The settings of each mode, and whether it protects the gRPC port and the HTTP port.
-        let modes: [(&[(&str, &str)], bool, bool); 5] = [
+        let modes: [(&[_], _, _); 5] = [
             (&super::REPLICA_TLS_SETTINGS.map(|name| (name, "")), false, false),
             (&[], true, true),
             (&[("tls-http", "off")], true, true),
