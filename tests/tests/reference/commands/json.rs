@@ -171,8 +171,8 @@ impl Objects {
     }
 
     fn add(&mut self, root: &Path, path: &str) {
-        // Its structs are files, not output.
-        if path == "ctl/src/setup" {
+        // Their structs are files, not output.
+        if ["ctl/src/setup", "ctl/src/cert"].contains(&path) {
             return;
         }
         if let Ok(entries) = std::fs::read_dir(root.join(path)) {
