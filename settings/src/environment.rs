@@ -122,10 +122,7 @@ fn variable_value<'a>(text: &'a str, placeholder: &str) -> Result<&'a str, &'sta
                  path first, or pass it as a flag",
             )
         }
-    } else if is_quoted
-        || !is_free_text(placeholder)
-        || looks_like_comment && !splits_credentials(value, comment)
-    {
+    } else if is_quoted || !is_free_text(placeholder) || looks_like_comment {
         Ok(value)
     } else {
         Err(
@@ -138,13 +135,6 @@ fn variable_value<'a>(text: &'a str, placeholder: &str) -> Result<&'a str, &'sta
 /// Returns whether a setting's values can contain ` #`, unlike numbers, addresses and fixed words.
 fn is_free_text(placeholder: &str) -> bool {
     matches!(placeholder, "NAME" | "USER" | "URL" | "PATH" | "/PREFIX")
-}
-
-/// Returns whether cutting `comment` off `value` would cut a password: that of a URL, or a quoted one in a
-/// connection string.
-fn splits_credentials(value: &str, comment: &str) -> bool {
-    let in_url = value.contains("://") && !value.contains('@') && comment.contains('@');
-    in_url || value.contains('=') && value.matches('\'').count() % 2 == 1
 }
 
 /// Returns whether Kubernetes or Docker injected a variable for a service whose name starts with the
@@ -232,9 +222,7 @@ mod tests {
             ("METASRV_NAME", "rack#2", Some("rack#2")),
             ("METASRV_NAME", "rack #2", None),
             ("METASRV_STORE", "s3://shop/disk #2", None),
-            ("METASRV_STORE", "postgres://ada:pw@db # ask ops@example", Some("postgres://ada:pw@db")),
-            ("METASRV_STORE", "postgres://ada:made # up@db", None),
-            ("METASRV_STORE", "host=db password='made # up'", None),
+            ("METASRV_STORE", "s3://shop/disk # the second", Some("s3://shop/disk")),
         ] {
             assert_eq!(value_of(name, text).as_deref(), value, "{text}");
         }

@@ -170,9 +170,12 @@ fn read_settings(
             return Err(Error::failed(message.trim_start_matches("error: ").trim_end()));
         }
     };
-    let variables: Vec<_> = variables.collect();
-    let database = variables.iter().find(|(name, _)| *name == *PROGRAM.variable("database"));
-    let database = database.and_then(|(_, value)| value.to_str()).map(str::to_owned);
+    // A password may contain the quotes and comment signs that are removed from other values.
+    let name = PROGRAM.variable("database");
+    let (mut database, variables): (Vec<_>, Vec<_>) = variables.partition(|(it, _)| *it == *name);
+    let database = database.pop().map(|(_, value)| value.into_string()).transpose();
+    let database =
+        database.map_err(|_| Error::Failed(format!("environment variable {name}: is not valid UTF-8")))?;
     let environment = Environment::read(&PROGRAM, variables);
     if let Some(problem) = environment.unreadable.iter().chain(&environment.misspelt).next() {
         return Err(Error::failed(problem));
@@ -180,7 +183,6 @@ fn read_settings(
     environment.ignored.iter().for_each(|problem| tracing::warn!("{problem}"));
     let (mut settings, flags) = (Settings::with_defaults(&PROGRAM), PROGRAM.flag_values(&matches));
     settings.overlay(&PROGRAM, &environment, &flags);
-    // A password may contain the quotes and comment signs that are removed from other values.
     Ok(Reader { database: flags.get("database").cloned().or(database).unwrap_or_default(), settings })
 }
 

@@ -1,3 +1,5 @@
+//! Tests of the certificates for trials, and of the files that they may replace.
+
 use std::collections::BTreeMap;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 

@@ -1,3 +1,5 @@
+//! Tests of the Secrets that `metactl cert kubernetes` prints.
+
 use std::ffi::OsString;
 use std::os::unix::fs::PermissionsExt as _;
 
