@@ -79,7 +79,7 @@ pub async fn regions_leave_an_impaired_datanode(code: CauseCode) {
     let cluster = start(Cluster::builder().etcd(0), 3).await;
     break_checks(&cluster, 1).await;
     let phrases =
-        ["has failed its storage checks", "os error", "The regions are moving", "repair datanode 1"];
+        ["has failed its storage checks", "checks/1", "The regions are moving", "repair datanode 1"];
     diagnose(&cluster, code, &phrases).await.offers_no_command();
     recovers(&cluster).await;
 }
