@@ -13,8 +13,8 @@ pub const PROGRAM: Program = Program { prefix: "METASRV", settings: SETTINGS, ot
 
 /// `METASRV_*` variables that are not settings. They name the settings file, or are inherited from a program
 /// that starts replicas.
-const OTHER_VARIABLES: [&str; 5] =
-    [CONFIG_VARIABLE, "METASRV_ETCD", "METASRV_PLAYGROUND_DIR", "METASRV_BIN_DIR", "METASRV_OTHER_BIN_DIR"];
+const OTHER_VARIABLES: [&str; 4] =
+    [CONFIG_VARIABLE, "METASRV_ETCD", "METASRV_PLAYGROUND_DIR", "METASRV_BIN_DIR"];
 
 /// Every setting, in the order in which help and documentation list them.
 pub const SETTINGS: &[Setting] = &[
