@@ -21,7 +21,7 @@ const VERSIONS: [&str; 2] = ["1.31", "1.37"];
 /// Kinds of the Prometheus operator, which have no schema among those of Kubernetes.
 const SOMEBODY_ELSES: [&str; 2] = ["ServiceMonitor", "PrometheusRule"];
 
-/// What is applied together without TLS: `observe` refers to what the others bring.
+/// Returns the objects of each installation without TLS. `observe` needs the objects of another overlay.
 fn applied() -> Vec<(&'static str, Vec<Value>)> {
     let observed = [overlay("dev"), overlay("observe")].concat();
     vec![("dev and observe", observed), ("s3", overlay("s3"))]

@@ -9,7 +9,7 @@ use metasrv_tests::manifests::tools::{overlay, validate};
 use metasrv_tests::manifests::{pods, programs, secrets, wiring};
 use serde_json::{Value, json};
 
-/// What is applied together, with the Secrets of `metactl cert kubernetes`.
+/// Returns the objects of each installation with TLS, including the Secrets of `metactl cert kubernetes`.
 fn applied() -> Vec<(&'static str, Vec<Value>)> {
     let made = secrets::made();
     let dev = [overlay("dev-tls"), overlay("observe-tls"), made.clone()].concat();

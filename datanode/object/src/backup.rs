@@ -194,7 +194,7 @@ fn unusable(location: &Location, error: &Error) -> Error {
     if matches!(error, Error::Unavailable(_)) { Error::Unavailable(why) } else { Error::Invalid(why) }
 }
 
-/// What the object `storage` says about a prefix.
+/// The owner of a prefix, according to its object `storage`.
 enum Occupant {
     Marker(Marker),
     Storage(Identity),

@@ -324,7 +324,7 @@ impl Bucket {
         result
     }
 
-    /// Lists the objects below `folder`, whoever has written them. Ends with the first one for which `is_last` holds.
+    /// Lists the objects below `folder`, including foreign ones. Stops after the first object that matches `is_last`.
     pub async fn list_any(
         &self,
         folder: &Path,
@@ -349,7 +349,7 @@ impl Bucket {
         let (this, objects) = (self.clone(), listing(&*self.store));
         let all = async move {
             let mut objects: Vec<_> = this.call(Access::Read, UNKNOWN_BYTES, objects.try_collect()).await?;
-            objects.retain(|object| Kind::of(object).is_some());
+            objects.retain(|object| Kind::of_object(object).is_some());
             Ok::<_, Error>(stream::iter(objects).map(Ok))
         };
         stream::once(all).try_flatten().boxed()

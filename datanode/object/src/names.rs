@@ -13,7 +13,7 @@ pub(crate) const SCRATCH: &str = "scratch";
 /// The folders of one database.
 const DATABASE_FOLDERS: [&str; 5] = ["wal", "manifest", "compacted", "compactions", "gc"];
 
-/// What an object of a storage is.
+/// The kind of one of a storage's objects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
     Identity,
@@ -32,7 +32,7 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// Returns `None` for an object that is no part of a storage.
-    pub fn of(object: &ObjectMeta) -> Option<Kind> {
+    pub fn of_object(object: &ObjectMeta) -> Option<Kind> {
         Kind::of_path(object.location.as_ref(), object.size)
     }
 

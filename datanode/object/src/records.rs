@@ -100,7 +100,7 @@ pub(crate) async fn swap(
 /// Lists the records of the regions above `after`.
 pub(crate) async fn list(bucket: &Bucket, after: RegionId) -> Result<BTreeMap<RegionId, ObjectMeta>, Error> {
     let objects: Vec<_> = bucket.list_with_offset(Some(&FOLDER.into()), &path(after)).try_collect().await?;
-    let numbered = objects.into_iter().filter_map(|object| match Kind::of(&object)? {
+    let numbered = objects.into_iter().filter_map(|object| match Kind::of_object(&object)? {
         Kind::Record(region) => Some((region, object)),
         _ => None,
     });

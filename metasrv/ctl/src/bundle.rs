@@ -195,7 +195,7 @@ impl BundleWriter {
     fn add_file(&mut self, file: &str, answer: Result<String, Failure>) -> Result<(), Failure> {
         let missing = match answer {
             Ok(text) => {
-                // An older replica names hot keys in its events, its conditions and its log.
+                // During an upgrade, a replica of 0.1.4 names hot keys in its events, its conditions and its log.
                 self.write(file, &hide_hot_keys(&text))?;
                 None
             }

@@ -60,8 +60,9 @@ impl Audit<'_> {
             return Ok(None);
         }
         let objects = list(self.bucket, &format!("{}/{id}", engine::FOLDER)).await?;
-        let data =
-            objects.iter().find(|it| matches!(Kind::of(it), Some(Kind::Log | Kind::Table | Kind::Manifest)));
+        let data = objects
+            .iter()
+            .find(|it| matches!(Kind::of_object(it), Some(Kind::Log | Kind::Table | Kind::Manifest)));
         let database = data.map(|object| names::database_of(object.location.as_ref()));
         Ok(database.map(|path| format!("the database {path} exists, but {}", lacks_record(id))))
     }
@@ -74,7 +75,7 @@ impl Audit<'_> {
         let paths = persist(self.bucket, || engine::list_databases(self.bucket, id)).await?;
         for path in paths.iter().filter(|path| is_newer(path, record)) {
             let objects = list(self.bucket, path).await?;
-            if objects.iter().any(|object| matches!(Kind::of(object), Some(Kind::Log | Kind::Table)))
+            if objects.iter().any(|object| matches!(Kind::of_object(object), Some(Kind::Log | Kind::Table)))
                 && self.load(id).await?.is_none_or(|now| is_newer(path, &now))
             {
                 return Ok(Some(format!(

@@ -94,7 +94,7 @@ pub(super) async fn prepare(
 /// Lists the objects that have the names of a storage's, except `storage`. Fails at the first other object.
 async fn list_own(bucket: &Bucket, location: &Location) -> Result<Vec<(ObjectMeta, Kind)>, Error> {
     let is_folder = |object: &ObjectMeta| !location.is_directory() && names::is_folder(object);
-    let is_foreign = |object: &ObjectMeta| Kind::of(object).is_none() && !is_folder(object);
+    let is_foreign = |object: &ObjectMeta| Kind::of_object(object).is_none() && !is_folder(object);
     // A restore leaves these folders as they are.
     let is_ignored = |path: &Path| {
         [ERASED, names::SCRATCH].iter().chain(&FILE_SYSTEM_FOLDERS).any(|it| *it == path.as_ref())
@@ -111,7 +111,7 @@ async fn list_own(bucket: &Bucket, location: &Location) -> Result<Vec<(ObjectMet
     if let Some(object) = objects.iter().find(|object| is_foreign(object)) {
         return Err(foreign(&object.location));
     }
-    let own = objects.into_iter().filter_map(|object| Kind::of(&object).map(|kind| (object, kind)));
+    let own = objects.into_iter().filter_map(|object| Kind::of_object(&object).map(|kind| (object, kind)));
     Ok(own.filter(|(_, kind)| *kind != Kind::Identity).collect())
 }
 

@@ -113,7 +113,7 @@ pub fn stored_claims(listing: &StorageListing) -> BTreeMap<u64, Vec<Claim>> {
     stored
 }
 
-/// What the marked routes of one storage are compared with.
+/// The listing of one storage and the operator's confirmations, against which restored routes are checked.
 pub struct Evidence<'a> {
     pub listing: &'a StorageListing,
     /// Whether the storage has a region without ranges that is newer than the snapshot. A split may have created it.
