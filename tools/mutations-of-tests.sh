@@ -14,7 +14,8 @@ export PROPTEST_RNG_SEED=1 PROPTEST_DISABLE_FAILURE_PERSISTENCE=true
 
 # One line of JSON for each compiled target. These are the programs of `make test`.
 built=$("${CARGO:-cargo}" test --no-run --lib --message-format json-render-diagnostics -p metasrv-features \
-    -p metasrv-core -p metasrv-store -p metasrv-control -p metasrv-client -p datanode -p datanode-object -p datanode-sidecar)
+    -p metasrv-core -p metasrv-store -p metasrv-control -p metasrv-client -p datanode -p datanode-object -p datanode-sidecar \
+    -p metasrv-sim)
 
 # Runs the tests of $package that match $tests, with the rule $1 disabled. Sets $status, $output and $command.
 run() {
@@ -97,6 +98,12 @@ try EvacuationLeavesZone metasrv-control fleet::impairment::regions_go_to_anothe
 try NoThirdDatanode metasrv-control fleet::impairment::a_region_that_hangs
 try EvacueesGoBack metasrv-control fleet::impairment::a_region_that_hangs
 try ProbationHolds metasrv-control fleet::impairment::a_flapping_datanode
+try DisagreementStops metasrv-core cluster_choice
+try OwnClusterKeeps metasrv-core cluster_choice
+try CopyMustBeConfigured metasrv-core cluster_choice
+try CopyMustSucceed metasrv-core cluster_choice
+try TwinIsACopy metasrv-core cluster_choice
+try ResumeNeedsOneHistory metasrv-client route_cache::a_cache_resumes_only
 try SuspectsOpenApart metasrv-core quarantine
 try OtherDeathsExcuse metasrv-core quarantine
 try SmallRegionsProveSooner metasrv-control fleet::quarantine::a_series_of_kills
@@ -130,8 +137,18 @@ try PredecessorDrains metasrv-control fleet::overload::a_successor_waits
 try SilenceFollowsLease metasrv-control fleet::long_leases::a_datanode_is_lost
 try LongLeasesAreInherited metasrv-control fleet::long_leases::a_successor_continues
 try LostTermsHoldGrants metasrv-control fleet::long_leases::a_leader_completes
-try LongLeaseIsRemembered metasrv-control fleet::long_leases::a_replica_notices
+try WritesNeedLastChange metasrv-store fenced::tests::a_write_fails_once
 try LongLeasesOutlastShedding metasrv-control fleet::long_leases::a_lasting_overload
+try UnnamedStorageIsPrivate metasrv-control storage::unnamed
+try ReadsAreLogged metasrv-sim etcd::bugs
+try RollbackRaisesEpochs metasrv-control fleet::rollback::one_higher_epoch
+try RollbackComparesRanges metasrv-control fleet::rollback::a_lost_split_is_adopted
+try RollbackHoldsUnlisted metasrv-control fleet::rollback::a_lost_split_on_a_storage
+try StoredIdsAreChecked metasrv-control fleet::rollback::a_stored_id
+try ReportedIdsCount metasrv-control fleet::rollback::an_open_region
+try OpenChecksOwner metasrv-core fit::
+try OpenChecksRange metasrv-core fit::
+try OpenChecksTakers metasrv-core fit::
 try UncheckedRoutesAreHeld metasrv-control fleet::restore::keys_that_cannot_be_checked
 
 # The model or the simulation sees these rules too. The procedure runner's tests must notice them in the real control loop.

@@ -8,11 +8,16 @@ use metasrv_core::served::Served;
 use metasrv_proto::admin::KeyRange;
 
 use crate::halves::Halves;
+use crate::instructions::region_work::catch_panic;
+use crate::open_request::OpenRequest;
 use crate::region_server::{RegionError, RegionPart};
 
 /// Upper limit of a reported open time. It bounds the write pause of a migration whose target never takes
 /// over.
 const MAX_OPEN_TIME: Duration = Duration::from_secs(2);
+
+/// Time limit of the listing by which the default [`Recovery::stored_region`] finds one region.
+const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The optional abilities of a region server. Returned by [`RegionServer::abilities`](crate::RegionServer::abilities).
 ///
@@ -99,7 +104,7 @@ impl<'a> Abilities<'a> {
         Abilities { catalog: Some(catalog), ..self }
     }
 
-    /// Adds [`Progress`], so that each open gets [`OpenRequest::served`](crate::OpenRequest::served).
+    /// Adds [`Progress`], so that each open gets [`OpenRequest::served`].
     #[must_use]
     pub fn with_progress(self, progress: &'a dyn Progress) -> Self {
         Abilities { progress: Some(progress), ..self }
@@ -166,6 +171,9 @@ impl Abilities<'_> {
 /// 2. Fail the open if a higher epoch has opened the region by the time the record is durable.
 /// 3. An open without a range records nothing and erases nothing.
 /// 4. An open with a wider range and no take-over undoes a split. The region then serves its former pairs in that range again.
+///
+/// The SDK also [compares](crate::FitCheck) each open with these records. If the storage fences the source of a take-over,
+/// list that as the source's epoch.
 #[async_trait]
 pub trait Recovery: Send + Sync {
     /// Returns up to `limit` regions with ids above `after`, in ascending order. An empty result ends the list. Include regions that
@@ -174,6 +182,38 @@ pub trait Recovery: Send + Sync {
     /// # Errors
     /// The storage cannot be read. metasrv retries.
     async fn stored_regions(&self, after: RegionId, limit: usize) -> Result<Vec<StoredRegion>, RegionError>;
+
+    /// Returns the record of one region, or `None` if there is none. Called before each open, so override it with a
+    /// point read. The default lists one region. If that fails, it logs a warning and lets the region open unchecked.
+    ///
+    /// # Errors
+    /// The storage cannot be read. The open fails, and metasrv retries.
+    async fn stored_region(&self, region: RegionId) -> Result<Option<StoredRegion>, RegionError> {
+        let list = catch_panic(async { self.stored_regions(RegionId(region.0.saturating_sub(1)), 1).await });
+        let listed = tokio::time::timeout(LOOK_UP_TIMEOUT, list).await;
+        match listed.unwrap_or_else(|_| Err(RegionError::new("the listing timed out"))) {
+            Ok(listed) => Ok(listed.into_iter().find(|stored| stored.region == region)),
+            Err(error) => {
+                tracing::warn!(%region, %error, "opening a region without comparing it with the storage's records");
+                Ok(None)
+            }
+        }
+    }
+
+    /// Checks that the storage has [`OpenRequest::served`], before a migration's target opens the region as a candidate. A
+    /// migration to an older copy of the storage then fails while the source still writes. The default checks nothing.
+    ///
+    /// # Errors
+    /// [`RegionError::behind`], or the storage cannot be read.
+    async fn check_served(&self, _request: &OpenRequest) -> Result<(), RegionError> {
+        Ok(())
+    }
+
+    /// Returns whether [`open_for_writing`](crate::RegionServer::open_for_writing) runs a [`FitCheck`](crate::FitCheck)
+    /// itself. The SDK then checks only candidates and followers. The default is `false`.
+    fn checks_opens(&self) -> bool {
+        false
+    }
 }
 
 /// A region as recorded in the storage. Returned by [`Recovery::stored_regions`].
@@ -190,12 +230,14 @@ pub struct StoredRegion {
     /// Whether clients wrote to the region under an epoch above that of its newest range. This is the case for a region outside any
     /// keyspace, and after writes by a version that recorded no ranges.
     pub unrecorded_writes: bool,
+    /// The last [`OpenRequest::created_at_ms`] that an open has had, if the storage records it.
+    pub created_at_ms: Option<u64>,
 }
 
 impl StoredRegion {
     /// Creates a record with no ranges and no unrecorded writes.
     pub fn new(region: RegionId, epoch: Epoch) -> StoredRegion {
-        StoredRegion { region, epoch, ranges: Vec::new(), unrecorded_writes: false }
+        StoredRegion { region, epoch, ranges: Vec::new(), unrecorded_writes: false, created_at_ms: None }
     }
 }
 
@@ -225,7 +267,7 @@ pub trait Catalog: Send + Sync {
 
 /// Reports how far the writes of each region have reached the storage.
 ///
-/// metasrv keeps the newest report, and passes it to the next open as [`OpenRequest::served`](crate::OpenRequest::served).
+/// metasrv keeps the newest report, and passes it to the next open as [`OpenRequest::served`].
 pub trait Progress: Send + Sync {
     /// Returns the durable state of each region that is open for writing. Every later open of an intact storage must
     /// find at least this state. Called while a heartbeat is being built, so it must not block.

@@ -91,6 +91,7 @@
 //! | to | use |
 //! | --- | --- |
 //! | keep regions on datanodes that can read their data | [`RegionServer::storage`], [`StorageId`] |
+//! | refuse requests that were meant for another installation | [`RegionAliveKeeper::check_request`] |
 //! | serve reads that are never stale | [`ReadGuard`] |
 //! | keep warm copies of regions, and read from them | [`Following`], [`FollowerGuard`], [`HeartbeatTask::warmed_up`] |
 //! | write by key while regions split and merge | [`RegionAliveKeeper::admit`] |
@@ -112,6 +113,7 @@ mod abilities;
 mod clock;
 mod directory;
 pub mod fencing;
+mod fit_check;
 mod halves;
 mod heartbeat;
 mod instructions;
@@ -141,6 +143,7 @@ pub use abilities::{
 };
 pub use clock::SystemClock;
 pub use directory::{DataDirectory, is_local};
+pub use fit_check::FitCheck;
 pub use halves::Halves;
 pub use heartbeat::shutdown::NotMoved;
 pub use heartbeat::task::{HeartbeatTask, HeartbeatTaskOptions, InvalidOptions, TaskEnd, new_incarnation};
@@ -148,6 +151,7 @@ pub use lease::alive_keeper::RegionAliveKeeper;
 pub use lease::followers::follower::FollowerStatus;
 pub use lease::followers::guard::{FollowerGuard, NotFollowing};
 pub use lease::key_admission::NotAdmitted;
+pub use lease::membership::Misdirected;
 pub use lease::read_guard::{NotConfirmed, ReadGuard};
 pub use lease::region_lease::RegionLeaseHandle;
 pub use lease::requests::{RequestKind, TrackedRequest};

@@ -39,6 +39,11 @@ pub struct OpenRequest {
     pub served: Option<Served>,
     /// The same for the source of the take-over.
     pub source_served: Option<Served>,
+    /// The epoch from which the route has had `range`, for [`FitCheck`](crate::FitCheck). `None` if metasrv names none.
+    pub range_epoch: Option<Epoch>,
+    /// The creation time of a region outside any keyspace, which tells it from an earlier region with the same id. Record it
+    /// for [`StoredRegion::created_at_ms`](crate::StoredRegion::created_at_ms). `None` for all other opens.
+    pub created_at_ms: Option<u64>,
 }
 
 impl OpenRequest {
@@ -55,6 +60,8 @@ impl OpenRequest {
             loss_accepted: false,
             served: None,
             source_served: None,
+            range_epoch: None,
+            created_at_ms: None,
         }
     }
 
@@ -91,6 +98,8 @@ impl OpenRequest {
             loss_accepted: target.loss_accepted,
             served: target.served.map(from_wire),
             source_served: target.source_served.map(from_wire),
+            range_epoch: (target.range_epoch != 0).then_some(Epoch(target.range_epoch)),
+            created_at_ms: (target.created_at_ms != 0).then_some(target.created_at_ms),
             ..OpenRequest::new(RegionId(target.region_id), Epoch(target.epoch))
         };
         match target.takes_over.as_ref().and_then(RegionPart::from_wire) {

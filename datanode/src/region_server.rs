@@ -15,6 +15,12 @@ const EVENT_QUEUE_CAPACITY: usize = 1_024;
 /// The start of the message of [`RegionError::behind`]. The released struct cannot gain a field for that case.
 const BEHIND: &str = "the storage is older than metasrv's metadata";
 
+/// The start of the message that refuses an open on the data of another region.
+const OTHER_REGION: &str = "the storage has the data of another region under this id";
+
+/// The start of the message that refuses an open whose route lacks a split or merge.
+const OUTDATED_RANGE: &str = "the storage has newer key ranges than metasrv's metadata";
+
 /// The current role of a region on this datanode. Passed to [`RegionServer::set_role`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RegionRole {
@@ -124,6 +130,23 @@ impl RegionError {
     /// Returns whether [`RegionError::behind`] has created this error.
     pub(crate) fn is_behind(&self) -> bool {
         self.message.starts_with(BEHIND)
+    }
+
+    pub(crate) fn other_region(finding: impl std::fmt::Display) -> RegionError {
+        RegionError::new(format!("{OTHER_REGION}: {finding}. `metactl status` names the cure"))
+    }
+
+    pub(crate) fn outdated_range(finding: impl std::fmt::Display) -> RegionError {
+        RegionError::new(format!("{OUTDATED_RANGE}: {finding}. `metactl status` shows the recovery"))
+    }
+
+    /// Returns the way in which the route contradicts the storage, unless the storage is simply ahead.
+    pub(crate) fn misfit(&self) -> admin::Misfit {
+        match self.storage_epoch {
+            None if self.message.starts_with(OTHER_REGION) => admin::Misfit::OtherRegion,
+            None if self.message.starts_with(OUTDATED_RANGE) => admin::Misfit::OutdatedRange,
+            _ => admin::Misfit::Unspecified,
+        }
     }
 
     /// Returns the text for a reply. It is never empty, because metasrv reads an empty error as success.
@@ -319,7 +342,8 @@ pub trait RegionServer: Send + Sync + 'static {
     /// Returns the storage that holds the regions. The SDK reads it when the
     /// [`HeartbeatTask`](crate::HeartbeatTask) is created, so it must not change.
     ///
-    /// With the default, `None`, metasrv has to assume that all datanodes see the same data.
+    /// With the default, `None`, this datanode's regions never move, unless the replicas' setting `unnamed-storage`
+    /// declares that all such datanodes share their data.
     fn storage(&self) -> Option<Storage> {
         None
     }

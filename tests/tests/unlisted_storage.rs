@@ -17,15 +17,16 @@ use crate::recovery::{LONG, healthy, on_store, reports, restore, run};
 
 /// A server that takes ranges and stores nothing.
 #[derive(Default)]
-struct Server {
+pub struct Server {
     is_full: AtomicBool,
     /// `None`: the server offers no listing.
     listing: Option<FailingListing>,
 }
 
-/// A listing that hangs until the test lets it fail.
+/// A listing that is empty at first. Once it is broken, it hangs until the test lets it fail.
 #[derive(Default)]
 struct FailingListing {
+    is_broken: AtomicBool,
     started: Notify,
     released: watch::Sender<bool>,
 }
@@ -33,9 +34,16 @@ struct FailingListing {
 #[async_trait]
 impl Recovery for FailingListing {
     async fn stored_regions(&self, _: RegionId, _: usize) -> Result<Vec<StoredRegion>, RegionError> {
+        if !self.is_broken.load(Ordering::SeqCst) {
+            return Ok(Vec::new());
+        }
         self.started.notify_one();
         self.released.subscribe().wait_for(|released| *released).await.unwrap();
         Err(RegionError::new("the listing failed"))
+    }
+
+    async fn stored_region(&self, _: RegionId) -> Result<Option<StoredRegion>, RegionError> {
+        Ok(None)
     }
 }
 
@@ -156,6 +164,7 @@ async fn accept_loss_waits_for_an_undo_that_is_under_way() {
     let server = Server { listing: Some(FailingListing::default()), ..Server::default() };
     let (cluster, server, _task) = start(server).await;
     let listing = server.listing.as_ref().unwrap();
+    listing.is_broken.store(true, Ordering::SeqCst);
     server.is_full.store(true, Ordering::SeqCst);
     run(&cluster, "keyspace split names --at m").await;
     // The leader begins the undo by itself, and claims the region while it lists the storage.

@@ -10,9 +10,9 @@ use object_store::{ObjectMeta, ObjectStore as _, ObjectStoreExt as _, PutMode};
 
 use crate::bucket::Bucket;
 use crate::error::Error;
-use crate::identity;
 use crate::node::Node;
 use crate::server::{OPEN_TIMEOUT, ObjectRegions};
+use crate::{identity, presence};
 
 pub(crate) const FOLDER: &str = "catalog";
 
@@ -49,6 +49,7 @@ impl Catalog for ObjectRegions {
         let path = format!("{FOLDER}/{entry}").into();
         let add = move |node: Arc<Node>| async move {
             node.bind_installation(installation, false).await?;
+            presence::admit(&node).await?;
             // All datanodes add the same name at once, and some servers limit the writes to one object.
             if node.bucket().head(&path).await.is_ok() {
                 return Ok(());

@@ -72,6 +72,9 @@ pub enum Error {
     /// The bucket lacks a state that a region has served, so it was replaced by an older copy.
     #[error("{0}")]
     Behind(String),
+    /// The comparison of an open with the bucket's records has failed.
+    #[error(transparent)]
+    Unfit(RegionError),
     /// The settings, the bucket or the request cannot work. A retry does not help.
     #[error("{0}")]
     Invalid(String),
@@ -98,6 +101,7 @@ impl From<Error> for RegionError {
         match error {
             Error::Fenced { stored, .. } => RegionError::fenced(stored),
             Error::Behind(finding) => RegionError::behind(finding),
+            Error::Unfit(error) => error,
             error => RegionError::new(error.to_string()),
         }
     }
@@ -133,7 +137,7 @@ impl From<Error> for Status {
             Error::Missing { region, .. } => {
                 Status::internal(message(&format!("data of region {region} is missing or damaged")))
             }
-            Error::Behind(_) | Error::Invalid(_) => {
+            Error::Behind(_) | Error::Unfit(_) | Error::Invalid(_) => {
                 Status::internal(message("the storage cannot serve the request"))
             }
         };

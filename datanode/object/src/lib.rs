@@ -58,6 +58,7 @@ mod names;
 mod node;
 mod open;
 mod options;
+mod presence;
 mod queue;
 mod read;
 mod record;

@@ -1,12 +1,33 @@
-//! Lists the regions for metasrv's recovery.
+//! Lists the regions for metasrv's recovery, and for the comparison of an open with the records.
 
-use datanode::{RegionId, StoredRegion};
+use async_trait::async_trait;
+use datanode::{Recovery, RegionError, RegionId, StoredRegion};
 
 use crate::error::Error;
 use crate::node::Node;
 use crate::record::Record;
 use crate::usage::Usage;
 use crate::{catalog, identity, records};
+
+/// The records of a bucket, for a caller that already runs on the engine's runtime with a time limit.
+pub(crate) struct Records<'a>(pub &'a Node);
+
+#[async_trait]
+impl Recovery for Records<'_> {
+    async fn stored_regions(&self, after: RegionId, limit: usize) -> Result<Vec<StoredRegion>, RegionError> {
+        Ok(stored_regions(self.0, after, limit).await?)
+    }
+
+    async fn stored_region(&self, region: RegionId) -> Result<Option<StoredRegion>, RegionError> {
+        Ok(stored_region(self.0, region).await?)
+    }
+}
+
+/// Describes one region, if it has a record.
+pub(crate) async fn stored_region(node: &Node, region: RegionId) -> Result<Option<StoredRegion>, Error> {
+    let stored = records::load(node.bucket(), region).await?;
+    Ok(stored.version.map(|_| stored.record.describe(region)))
+}
 
 /// Describes up to `limit` regions above `after`. A damaged record is listed without ranges, so only its own keys are affected.
 pub(crate) async fn stored_regions(

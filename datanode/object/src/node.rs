@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
-use datanode::{Epoch, NotWritable, RegionAliveKeeper, RegionId, StorageOrigin};
+use datanode::{Epoch, FitCheck, NotWritable, RegionAliveKeeper, RegionId, StorageOrigin};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
@@ -17,6 +17,7 @@ use crate::follower::Followers;
 use crate::identity::{self, Identity};
 use crate::mutex::lock;
 use crate::options::Options;
+use crate::presence::Presence;
 use crate::region::Region;
 
 pub(crate) struct Node {
@@ -40,6 +41,8 @@ pub(crate) struct Node {
     /// The finding that the storage was erased or replaced, once there is one.
     pub replaced: watch::Sender<Option<String>>,
     pub regions: Mutex<BTreeMap<RegionId, Arc<Region>>>,
+    pub fit: FitCheck,
+    pub presence: Presence,
     pub followers: Mutex<Followers>,
     /// The number of opens of an existing database, and of followers that began to load one.
     pub loads: AtomicU64,

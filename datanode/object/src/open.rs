@@ -1,6 +1,6 @@
 //! The open protocol, which binds the engine's writer epochs to metasrv's epochs.
 //!
-//! 1. Read the record. Refuse a higher epoch, or the same epoch of another process.
+//! 1. Read the record. Refuse a higher epoch, the same epoch of another process, or a route that contradicts the record.
 //! 2. Read the database's manifest, and note its writer epoch `w`. Refuse an older state than the region has served.
 //! 3. Swap the record to our epoch and a new claim.
 //! 4. Open the database, expecting `w`. The engine raises `w`, fences the log and replays it. If `w` has changed, go to step 1.
@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use crate::engine::Head;
 use crate::error::Error;
-use crate::keys::Span;
+use crate::listing::Records;
 use crate::node::Node;
 use crate::record::{RangeChange, Record, RecordedRange};
 use crate::records::{self, MAX_CONFLICTS, Swap, Versioned};
@@ -69,8 +69,13 @@ pub(crate) async fn open(node: &Node, region: &Region, request: &OpenRequest) ->
         None => (records::load(node.bucket(), region.id).await?, None),
     };
     for _ in 0..MAX_CONFLICTS {
-        if has_other_range(&stored.record, request) {
-            return Err(Error::Fenced { region: region.id, stored: Epoch(stored.record.epoch).next() });
+        if let Err(error) = check_fit(node, request, &stored.record).await {
+            let found = records::load(node.bucket(), region.id).await?;
+            if found.record.nonce == stored.record.nonce {
+                return Err(error);
+            }
+            (stored, head) = (found, None);
+            continue;
         }
         if !stored.record.admits(request.epoch, node.process) {
             region.observe(&stored.record);
@@ -87,11 +92,14 @@ pub(crate) async fn open(node: &Node, region: &Region, request: &OpenRequest) ->
     Err(region.contended())
 }
 
-/// Returns whether metasrv has lost a split or merge, and has used its epoch again. Only a higher epoch makes it compare the ranges.
-fn has_other_range(record: &Record, request: &OpenRequest) -> bool {
-    let same_epoch =
-        record.range().zip(request.range.as_ref()).filter(|(own, _)| own.epoch == request.epoch.0);
-    same_epoch.is_some_and(|(own, new)| Span::from_range(new).as_ref() != Some(&own.span))
+/// Fails if the request contradicts the bucket's records. The swap of step 3 confirms that `record` is current.
+async fn check_fit(node: &Node, request: &OpenRequest, record: &Record) -> Result<(), Error> {
+    let mut stored = record.describe(request.region);
+    // Every version has recorded ranges, so data without one belongs to a region outside any keyspace.
+    if request.range.is_some() && stored.unrecorded_writes {
+        stored.created_at_ms.get_or_insert(0);
+    }
+    node.fit.check(request, &stored, &Records(node)).await.map_err(Error::Unfit)
 }
 
 fn finish(region: &Region, request: &OpenRequest, claim: Arc<Claim>) {
@@ -126,12 +134,6 @@ async fn attempt(
     check_presence(node, region, request, &mut stored).await?;
     let range = request.range.as_ref().map(|range| RecordedRange::new(request.epoch, range)).transpose()?;
     let record = &stored.record;
-    if range.as_ref().is_some_and(|range| record.database.is_some() && range.hashed != record.is_hashed()) {
-        return Err(Error::Invalid(format!(
-            "the bucket holds data of region {} from a different kind of keyspace (hash or range)",
-            region.id
-        )));
-    }
     let part = request.take_over.as_ref().filter(|part| part.epoch.0 > record.last_take_over);
     let required =
         Required { served: request.served.filter(|_| !request.loss_accepted), has_range: range.is_some() };
@@ -156,6 +158,7 @@ async fn attempt(
     };
     let lead = |record: &mut Record| {
         (record.epoch, record.owner) = (request.epoch.0, Some(node.process));
+        record.created_at_ms = request.created_at_ms.or(record.created_at_ms);
         if let (RangeChange::None, Some(range)) = (change, &range) {
             record.adopt(range.clone());
         }

@@ -38,6 +38,9 @@ pub(crate) struct Record {
     pub abandoned: Vec<String>,
     /// Whether the sweep has deleted the region's data.
     pub deleted: bool,
+    /// The creation time of a region outside any keyspace. Earlier versions neither write nor keep it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created_at_ms: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -253,6 +256,7 @@ impl Record {
             };
             stored.ranges = self.ranges.iter().map(listed).collect();
             stored.unrecorded_writes = self.ranges.is_empty() && self.database.is_some();
+            stored.created_at_ms = self.created_at_ms;
         }
         stored
     }

@@ -2,7 +2,7 @@
 //!
 //! A record or a head that was read earlier may be outdated. So a finding counts only if a second read confirms it.
 
-use datanode::{Epoch, RegionId, Served};
+use datanode::{Epoch, OpenRequest, RegionId, Served};
 use object_store::ObjectStoreExt as _;
 
 use crate::engine::Head;
@@ -75,6 +75,18 @@ impl Required {
         );
         confirm(node, region, stored, finding).await
     }
+}
+
+/// Fails if the bucket lacks the state that a candidate's region has served, as a copy on another server does.
+pub(crate) async fn check_candidate(node: &Node, request: &OpenRequest) -> Result<(), Error> {
+    let required = Required { served: request.served, has_range: request.range.is_some() };
+    let stored = records::load(node.bucket(), request.region).await?;
+    let head = match &stored.record.database {
+        Some(path) => Some(node.engines.head(request.region, path).await?),
+        None => None,
+    };
+    // A record that has changed meanwhile has a live writer, so it is in no copy.
+    required.check(node, request.region, &stored, head).await.map(drop)
 }
 
 /// Fails with `finding`, unless the record has changed since `stored` was read.

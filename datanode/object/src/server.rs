@@ -31,7 +31,7 @@ use crate::queue::Change;
 use crate::read::{self, Page};
 use crate::region::Region;
 use crate::sweep::{self, LiveRegions, SweepReport};
-use crate::{check, commit, diagnosis, follower, identity, listing, open, records, sizes};
+use crate::{check, commit, diagnosis, follower, identity, listing, open, presence, records, served, sizes};
 
 /// The time limit of an open, including its take-over.
 pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -150,11 +150,14 @@ async fn start(
         installation: tokio::sync::Mutex::default(),
         replaced: watch::Sender::new(None),
         regions: Default::default(),
+        fit: Default::default(),
+        presence: Default::default(),
         followers: Default::default(),
         loads: Default::default(),
     });
     tokio::spawn(maintenance::run(Arc::downgrade(&node)));
     tokio::spawn(maintenance::probe(Arc::downgrade(&node)));
+    tokio::spawn(presence::keep_fresh(Arc::downgrade(&node)));
     if identity.installation.is_none() {
         tokio::spawn(maintenance::watch_new_storage(Arc::downgrade(&node)));
     }
@@ -194,7 +197,8 @@ impl ObjectRegions {
         Ok(ObjectRegions { node, warnings, _runtime: own })
     }
 
-    /// Lets the storage give up a region whose database cannot be reopened, so that metasrv moves it.
+    /// Lets the storage give up a region whose database cannot be reopened, so that metasrv moves it. The storage also learns
+    /// the cluster's lineage, by which it keeps a copy of the cluster from taking over the bucket.
     pub fn attach(&self, keeper: &Arc<RegionAliveKeeper>) {
         self.node.keeper.get_or_init(|| Arc::downgrade(keeper));
     }
@@ -330,6 +334,7 @@ impl Drop for ResetOnDrop<'_> {
 
 async fn open_for_writing(node: Arc<Node>, request: OpenRequest) -> Result<(), Error> {
     node.bind_installation(request.installation, adopts(request.epoch, request.served.is_some())).await?;
+    presence::admit(&node).await?;
     let region = node.region_or_insert(request.region);
     let _turn = region.take_turn().await;
     if region.state().epoch.is_some_and(|own| own > request.epoch) {
@@ -534,6 +539,21 @@ impl Recovery for ObjectRegions {
     async fn stored_regions(&self, after: RegionId, limit: usize) -> Result<Vec<StoredRegion>, RegionError> {
         let list = move |node: Arc<Node>| async move { listing::stored_regions(&node, after, limit).await };
         Ok(self.run(OPEN_TIMEOUT, "listing the regions", list).await?)
+    }
+
+    async fn stored_region(&self, id: RegionId) -> Result<Option<StoredRegion>, RegionError> {
+        let load = move |node: Arc<Node>| async move { listing::stored_region(&node, id).await };
+        Ok(self.run(OPEN_TIMEOUT, "reading the region's record", load).await?)
+    }
+
+    async fn check_served(&self, request: &OpenRequest) -> Result<(), RegionError> {
+        let request = request.clone();
+        let check = move |node: Arc<Node>| async move { served::check_candidate(&node, &request).await };
+        Ok(self.run(OPEN_TIMEOUT, "reading the region's state", check).await?)
+    }
+
+    fn checks_opens(&self) -> bool {
+        true
     }
 }
 

@@ -80,7 +80,7 @@ use write_intervals::WriteIntervals;
 /// Time that in-flight requests get to finish during shutdown, after the regions have moved away.
 const REQUEST_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Interval between checks for whether metasrv has sent its installation id.
+/// Interval between checks for whether metasrv's identity has changed.
 const INSTALLATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Number of blocking threads reserved for work other than region I/O. The storage check takes one.
@@ -340,8 +340,10 @@ async fn prepare(settings: &Settings, descriptors: Descriptors) -> Result<Prepar
         None => None,
     };
     let mut client_config = settings.client.clone();
-    client_config.installation = directory.installation().map_err(|error| error.to_string())?;
+    let earlier = directory.cluster().map_err(|error| error.to_string())?;
+    client_config.installation = earlier.installation;
     let client = MetaClient::try_new(client_config).map_err(|error| error.to_string())?;
+    client.expect_identity(earlier);
     let regions = match &settings.bucket {
         Some(bucket) => bucket.connect(settings.client.member_id, settings.follow_interval).await?,
         None => open_directory(settings, &directory, &client, descriptors)?,
@@ -396,7 +398,6 @@ async fn run(
         port::serve(router, (listener, descriptors), settings.port_tls, port::wait_for_shutdown(closed));
     let remember = remember_installation(&task, &client, &directory);
     tokio::pin!(remember);
-    let mut remembered = false;
 
     let ended = loop {
         tokio::select! {
@@ -417,10 +418,7 @@ async fn run(
                 break Err(why.into());
             }
             result = &mut server => break result.map_err(|error| format!("the gRPC server failed: {error}").into()),
-            result = &mut remember, if !remembered => match result {
-                Ok(()) => remembered = true,
-                Err(error) => break Err(error.to_string().into()),
-            },
+            error = &mut remember => break Err(error.to_string().into()),
         }
     };
     let ending = async {
@@ -487,7 +485,7 @@ fn open_directory(
         WriteIntervals::open(path, node)
             .map_err(|error| format!("{} (--write-intervals): {error}", path.display()))
     });
-    let (owner, client) = (Owner { node, directory: directory.identity() }, client.clone());
+    let (owner, client) = (Owner::new(node, directory), client.clone());
     let installation = Box::new(move || client.installation());
     let regions =
         Regions::new(storage, owner, installation, intervals.transpose()?, settings.write_without_right);
@@ -515,18 +513,31 @@ fn open_storage(shared: Option<PathBuf>, directory: &DataDirectory) -> Result<St
     Ok(storage)
 }
 
-/// Waits for metasrv's installation id and stores it in the data directory. Later starts refuse any other
-/// installation.
+/// Keeps the client's installation and lineage in the data directory, so that a later start joins no other cluster. Returns only
+/// after an error.
 async fn remember_installation(
     task: &HeartbeatTask,
     client: &MetaClient,
     directory: &DataDirectory,
-) -> std::io::Result<()> {
-    // Until metasrv has accepted the datanode, the id may be that of a mistyped storage.
-    while task.responses() == 0 || client.installation() == 0 {
+) -> std::io::Error {
+    let mut stored = metasrv_client::Identity::UNKNOWN;
+    loop {
+        // Until metasrv has accepted the datanode, the id may be that of a mistyped storage.
+        let identity = client.identity();
+        if task.responses() > 0 && identity != stored {
+            match directory.remember_cluster(identity) {
+                Ok(()) => stored = identity,
+                Err(error)
+                    if !stored.is_known() && directory.installation().ok() != Some(identity.installation) =>
+                {
+                    return error;
+                }
+                // A full disk must not stop a datanode whose installation is recorded.
+                Err(error) => tracing::debug!(%error, "cannot record the cluster's lineage"),
+            }
+        }
         tokio::time::sleep(INSTALLATION_POLL_INTERVAL).await;
     }
-    directory.remember(client.installation())
 }
 
 fn describe_this_process() -> NodeInfo {

@@ -37,11 +37,15 @@ pub fn stored_regions(shared: &Path, after: RegionId, limit: usize) -> Result<Ve
     ids.into_iter().map(|region| describe(shared, region).map_err(|error| named(region, error))).collect()
 }
 
-fn describe(shared: &Path, region: RegionId) -> Result<StoredRegion> {
+/// Returns the record of one region. Its epoch is 0 if the storage has no files of it.
+///
+/// # Errors
+/// A directory or a file cannot be read.
+pub fn describe(shared: &Path, region: RegionId) -> Result<StoredRegion> {
     let newest =
         |ranges: &[(Epoch, KeyRange)]| ranges.iter().map(|(epoch, _)| *epoch).max().unwrap_or_default();
     let (segments, log) = (Segments::new(shared, region), RangeLog::new(shared, region));
-    let mut ranges = log.read()?;
+    let (mut ranges, created_at_ms) = log.read_all()?;
     let epochs = segments.epochs()?;
     let written = newest_write(&segments, &epochs, newest(&ranges))?;
     if written.is_some() {
@@ -51,7 +55,7 @@ fn describe(shared: &Path, region: RegionId) -> Result<StoredRegion> {
     let claimed = epochs.first().copied().max(EpochMarker::new(shared, region).newest()?).unwrap_or_default();
     let mut stored = StoredRegion::new(region, claimed.max(newest(&ranges)));
     stored.unrecorded_writes = written.is_some_and(|epoch| epoch > newest(&ranges));
-    stored.ranges = ranges;
+    (stored.ranges, stored.created_at_ms) = (ranges, created_at_ms);
     Ok(stored)
 }
 

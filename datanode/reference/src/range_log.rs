@@ -5,7 +5,10 @@
 //!
 //! ```text
 //! VERSION EPOCH KEYSPACE key|hash xSTART xEND CRC        bounds and CRC-32 in hexadecimal; the CRC covers the text before it
+//! 2 created MILLISECONDS cCRC                            the creation time of a region outside any keyspace
 //! ```
+//!
+//! Versions that know only the first kind of line skip the second, because its checksum has a prefix.
 //!
 //! Several processes may append at once, and a crash may tear a line. So each append begins with a newline,
 //! and a reader skips lines with a wrong checksum.
@@ -25,6 +28,12 @@ pub const FOLDER: &str = "ranges";
 
 /// Format version at the start of each line.
 const VERSION: &str = "1";
+
+/// The start of a line that records a creation time.
+const CREATED: &str = "2 created ";
+
+/// Ranges with their epochs, in the order in which they were written.
+type Ranges = Vec<(Epoch, KeyRange)>;
 
 /// The range records of one region.
 #[derive(Clone, Debug)]
@@ -46,6 +55,18 @@ impl RangeLog {
     /// # Errors
     /// The record is not durable. It may be visible.
     pub fn append(&self, epoch: Epoch, range: &KeyRange) -> Result<()> {
+        self.append_line(&encode(epoch, range))
+    }
+
+    /// Records durably the creation time of a region outside any keyspace.
+    ///
+    /// # Errors
+    /// As for [`RangeLog::append`].
+    pub fn append_creation(&self, created_at_ms: u64) -> Result<()> {
+        self.append_line(&encode_creation(created_at_ms))
+    }
+
+    fn append_line(&self, line: &str) -> Result<()> {
         let append = || {
             before("record the range", &self.path)?;
             let folder = self.shared.join(FOLDER);
@@ -58,7 +79,7 @@ impl RangeLog {
                 File::open(&folder)?.sync_all()?;
                 File::open(&self.shared)?.sync_all()?;
             }
-            file.write_all(format!("\n{}\n", encode(epoch, range)).as_bytes())?;
+            file.write_all(format!("\n{line}\n").as_bytes())?;
             before("sync the range", &self.path)?;
             file.sync_data()
         };
@@ -69,15 +90,24 @@ impl RangeLog {
     ///
     /// # Errors
     /// The file cannot be read, or has a line of a newer format.
-    pub fn read(&self) -> Result<Vec<(Epoch, KeyRange)>> {
+    pub fn read(&self) -> Result<Ranges> {
+        Ok(self.read_all()?.0)
+    }
+
+    /// Like [`RangeLog::read`], and also returns the last recorded creation time.
+    ///
+    /// # Errors
+    /// As for [`RangeLog::read`].
+    pub fn read_all(&self) -> Result<(Ranges, Option<u64>)> {
         before("read the ranges", &self.path)?;
         let file = match open_readable(&self.path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok((Vec::new(), None)),
             opened => opened?,
         };
-        let mut records = Vec::new();
+        let (mut records, mut created_at_ms) = (Vec::new(), None);
         for line in BufReader::new(file).split(b'\n') {
             let line = line?;
+            created_at_ms = decode_creation(&line).or(created_at_ms);
             let Some(text) = verified(&line) else { continue };
             records.push(decode(text).ok_or_else(|| {
                 let path = self.path.display();
@@ -86,7 +116,7 @@ impl RangeLog {
                 ))
             })?);
         }
-        Ok(records)
+        Ok((records, created_at_ms))
     }
 }
 
@@ -105,6 +135,17 @@ fn encode(epoch: Epoch, range: &KeyRange) -> String {
     let (keyspace, start, end) = (range.keyspace_id, bound(&range.start), bound(&range.end));
     let text = format!("{VERSION} {epoch} {keyspace} {kind} {start} {end}");
     format!("{text} {:08x}", crc32fast::hash(text.as_bytes()))
+}
+
+fn encode_creation(created_at_ms: u64) -> String {
+    let text = format!("{CREATED}{created_at_ms}");
+    format!("{text} c{:08x}", crc32fast::hash(text.as_bytes()))
+}
+
+fn decode_creation(line: &[u8]) -> Option<u64> {
+    let line = std::str::from_utf8(line).ok()?;
+    let created_at_ms = line.strip_prefix(CREATED)?.split_once(' ')?.0.parse().ok()?;
+    (line == encode_creation(created_at_ms)).then_some(created_at_ms)
 }
 
 /// Returns the line's text without its checksum, or `None` if the checksum is wrong.
@@ -143,6 +184,14 @@ mod tests {
             decode("1 3 7 hash x x6d0a"),
             Some((Epoch(3), KeyRange { hashed: true, ..range(b"m\n") }))
         );
+    }
+
+    #[test]
+    fn a_creation_time_is_stable_and_is_no_range_for_earlier_versions() {
+        let line = encode_creation(1_700);
+        assert!(line.starts_with("2 created 1700 c") && starts_like_a_log(format!("\n{line}").as_bytes()));
+        assert_eq!((decode_creation(line.as_bytes()), verified(line.as_bytes())), (Some(1_700), None));
+        assert!((0..line.len()).all(|cut| decode_creation(&line.as_bytes()[..cut]).is_none()));
     }
 
     /// Checks that a record cut at any length is skipped, and does not hide the next record.

@@ -19,10 +19,11 @@
 //! there. Every put carries its epoch and node id, so the files alone show which node wrote each put.
 
 use std::borrow::Cow;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, RandomState};
 use std::io::Read;
 
 use crc32fast::hash as checksum;
-use datanode::{Epoch, RegionId};
+use datanode::{DataDirectory, Epoch, RegionId};
 
 /// Size of the length and checksum that precede a frame's payload.
 const FRAME_HEAD_BYTES: usize = 8;
@@ -38,14 +39,24 @@ const MAX_PAYLOAD_BYTES: usize = 2 << 20;
 /// The bit of a stored position that marks a delete.
 const DELETE_BIT: u64 = 1 << 63;
 
-/// The writer of a segment: a node and its data directory. A file lock limits that directory to one process
-/// at a time.
+/// The writer of a segment: a node and the lock of its data directory, which one process at a time holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Owner {
     /// Id of the writing node.
     pub node: u64,
-    /// Identity of the node's data directory.
+    /// Identifies the lock of the node's data directory.
     pub directory: u64,
+}
+
+impl Owner {
+    /// Returns the owner for the process that holds `directory`. A copy of the directory has the same identity but another
+    /// lock, so its process cannot continue a segment that the original's process still writes.
+    pub fn new(node: u64, directory: &DataDirectory) -> Owner {
+        let hash = |lock| BuildHasherDefault::<DefaultHasher>::new().hash_one(lock);
+        // Without a local lock, nothing proves that an earlier process has exited.
+        let unproven = || RandomState::new().hash_one(directory.identity());
+        Owner { node, directory: directory.evidence().map_or_else(unproven, hash) }
+    }
 }
 
 /// The first frame of a segment, which identifies the segment and its writer.

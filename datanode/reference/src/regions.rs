@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use datanode::{
-    Abilities, BootTime, Catalog, Clock as _, Epoch, FollowOutcome, Following, Halves, KeyRange, NotWritable,
-    OpenAs, OpenOptions, OpenRequest, Position, Progress, Recovery, RegionError, RegionId, RegionRole,
-    RegionServer, RegionSizes, RegionStat, Served, Storage, StorageCheck, StoredRegion, SystemClock,
-    TakeOverCheck, TakeOverProposal, WriteGuard,
+    Abilities, BootTime, Catalog, Clock as _, Epoch, FitCheck, FollowOutcome, Following, Halves, KeyRange,
+    NotWritable, OpenAs, OpenOptions, OpenRequest, Position, Progress, RegionError, RegionId, RegionRole,
+    RegionServer, RegionSizes, RegionStat, Served, Storage, StorageCheck, SystemClock, TakeOverCheck,
+    TakeOverProposal, WriteGuard,
 };
 use metasrv_core::catalog::UNBOUND;
 use metasrv_core::recovery::adopts;
@@ -22,7 +22,9 @@ use super::region::RegionStore;
 use super::stale_guards::StaleGuards;
 use super::storage::StorageDirectory;
 use super::write_intervals::WriteIntervals;
-use super::{check_file, io_hooks, listing};
+use super::{check_file, io_hooks};
+
+mod records;
 
 /// Maximum number of concurrent blocking calls, such as puts that wait for the disk. Each thread keeps memory
 /// of its own, and a burst of new threads can stall the others' allocations for up to 100 ms.
@@ -64,6 +66,7 @@ struct Region {
 pub struct Regions {
     files: Arc<RegionStores>,
     open: RwLock<BTreeMap<RegionId, Arc<Region>>>,
+    fit: FitCheck,
     io_permits: Arc<Semaphore>,
     open_permits: Arc<Semaphore>,
     follow_permits: Arc<Semaphore>,
@@ -117,6 +120,7 @@ impl Regions {
         Regions {
             files,
             open: RwLock::default(),
+            fit: FitCheck::default(),
             io_permits: at_work,
             open_permits: opening,
             follow_permits: places(MAX_FOLLOW_THREADS),
@@ -455,16 +459,8 @@ impl RegionServer for Regions {
         // A migrating region has no writer meanwhile, so it does not queue behind opens whose files hang.
         let threads = if request.is_upgrade { &self.io_permits } else { &self.open_permits };
         let source = request.take_over.as_ref().map(|part| self.files.store(part.from));
-        if let Some(range) = request.range.clone().filter(|_| !request.is_upgrade) {
-            let (files, has_served) = (Arc::clone(&self.files), request.served.is_some());
-            let check = move || {
-                // The ranges of another installation would look like splits that metasrv has lost.
-                files.storage.check_identity().map_err(storage_error)?;
-                files.bind_installation(adopts(epoch, has_served))?;
-                files.store(id).check_range(epoch, &range)
-            };
-            run_blocking(threads, check).await.map_err(to_region_error)?;
-        }
+        let only_fences = request.range.is_none() && request.created_at_ms.is_none();
+        let recorded = if only_fences { None } else { self.check_fit(request, threads).await?.created_at_ms };
         if request.loss_accepted {
             if let Some(source) = source.clone() {
                 let (files, request) = (Arc::clone(&self.files), request.clone());
@@ -477,7 +473,7 @@ impl RegionServer for Regions {
             self.accept_loss(id, epoch).await?;
         }
         self.open_on(threads, id, OpenOptions::leader(epoch), request.served).await?;
-        if request.range.is_none() {
+        if request.range.is_none() && request.created_at_ms == recorded {
             return Ok(());
         }
         let (store, request) = (self.files.store(id), request.clone());
@@ -561,18 +557,6 @@ impl Following for Regions {
 
     fn follow_interval(&self) -> Duration {
         self.follow_interval
-    }
-}
-
-#[async_trait]
-impl Recovery for Regions {
-    async fn stored_regions(&self, after: RegionId, limit: usize) -> Result<Vec<StoredRegion>, RegionError> {
-        let files = Arc::clone(&self.files);
-        let list = move || {
-            files.verify()?;
-            listing::stored_regions(files.storage.path(), after, limit).map_err(storage_error)
-        };
-        run_blocking(&self.open_permits, list).await.map_err(to_region_error)
     }
 }
 

@@ -29,6 +29,7 @@ use crate::heartbeat::served::ServedReports;
 use crate::heartbeat::session::{DatanodeSession, HeartbeatConfigHandler};
 use crate::heartbeat::shared::HeartbeatState;
 use crate::heartbeat::storage_offers::Rejection;
+use crate::heartbeat::testimony::Testimony;
 use crate::heartbeat::{storage_checks, storage_offers};
 use crate::instructions::action::ActionLimiters;
 use crate::instructions::executor::InstructionExecutor;
@@ -251,6 +252,7 @@ impl HeartbeatTask {
             follower_limits: FollowerLimits::default(),
             follower_tasks: Mutex::default(),
             named: Mutex::default(),
+            fit: crate::FitCheck::default(),
         };
         let shared = Arc::new(HeartbeatState {
             client,
@@ -271,6 +273,7 @@ impl HeartbeatTask {
             has_dead_addresses: AtomicBool::new(false),
             rejection: Mutex::default(),
             served: ServedReports::default(),
+            testimony: Testimony::default(),
             extensions: Mutex::default(),
         });
         let parts = TaskInputs { interval, replies, events, commands: orders, instructions };

@@ -37,6 +37,7 @@ use tokio::time::Instant;
 use tracing::Instrument as _;
 use tracing::field::Empty;
 
+use crate::fit_check::FitCheck;
 use crate::instructions::action::{self, Action, ActionLimiters, WorkKey};
 use crate::instructions::follower_limits::FollowerLimits;
 use crate::instructions::mailbox::{HeartbeatMailbox, IncomingMessage};
@@ -92,6 +93,7 @@ pub(crate) struct InstructionExecutor {
     pub(crate) follower_tasks: Mutex<JoinSet<()>>,
     /// The names of keyspaces that this process has added to the storage's catalog, with the epoch of that open.
     pub(crate) named: Mutex<BTreeMap<String, Epoch>>,
+    pub(crate) fit: FitCheck,
 }
 
 /// Aborts all region tasks when the executor ends or is cancelled.
@@ -224,6 +226,7 @@ impl InstructionExecutor {
         let held = self.keeper.region(region).map_or(Epoch(0), |open| open.epoch());
         let epoch = if result.is_ok() { held.max(Epoch(target.epoch)) } else { held };
         let storage_is_behind = result.as_ref().is_err_and(RegionError::is_behind);
+        let misfit = result.as_ref().err().map(RegionError::misfit).unwrap_or_default();
         let (position, storage_epoch, error) = match result {
             Ok(position) => (position, None, String::new()),
             Err(error) => (0, error.storage_epoch, error.into_message()),
@@ -240,6 +243,7 @@ impl InstructionExecutor {
             position,
             storage_epoch,
             storage_is_behind,
+            misfit: misfit.into(),
             open_time_ms: u32::try_from(open_time.as_millis()).unwrap_or(u32::MAX),
             ..RegionOutcome::default()
         }

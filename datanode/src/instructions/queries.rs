@@ -150,7 +150,7 @@ fn build_page(regions: Vec<StoredRegion>, after: RegionId) -> Result<Vec<RegionO
         return Err(RegionError::new(why));
     }
     let (mut outcomes, mut page_bytes) = (Vec::new(), 0);
-    for StoredRegion { region, epoch, ranges, unrecorded_writes } in
+    for StoredRegion { region, epoch, ranges, unrecorded_writes, .. } in
         regions.into_iter().take(MAX_PAGE_REGIONS)
     {
         let ranges = without_superseded(ranges);

@@ -50,6 +50,7 @@ impl Bench {
             follower_tasks: Default::default(),
             limiters: ActionLimiters::new(None),
             named: Default::default(),
+            fit: Default::default(),
         };
         let running = tokio::spawn(executor.run(receiver));
         Bench { server, keeper, handler: InstructionHandler { commands: sender }, replies, running }

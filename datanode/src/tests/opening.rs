@@ -111,9 +111,9 @@ impl TakeOverCheck for ServerWithAbilities {
 #[async_trait]
 impl Recovery for ServerWithAbilities {
     async fn stored_regions(&self, after: RegionId, _: usize) -> Result<Vec<StoredRegion>, RegionError> {
-        assert_eq!(after, RegionId(0), "a bug in the listing");
+        assert!(after < RegionId(4), "a bug in the listing");
         let ranges = vec![(Epoch(1), keys("m")), (Epoch(2), keys("m"))];
-        Ok(vec![StoredRegion { region: RegionId(4), epoch: Epoch(3), ranges, unrecorded_writes: true }])
+        Ok(vec![StoredRegion { ranges, unrecorded_writes: true, ..StoredRegion::new(RegionId(4), Epoch(3)) }])
     }
 }
 
@@ -224,6 +224,28 @@ async fn an_override_gets_everything_in_one_call() {
     );
     assert_eq!(requests[0].range, Some(keys("")));
     assert_eq!(requests[0].installation, metasrv_fakes::replica::header(1).installation);
+}
+
+/// The server only lists its regions. Region 4 has the keys from `m` on under epoch 2, and was fenced under epoch 3.
+#[tokio::test]
+async fn an_open_that_contradicts_the_listed_ranges_never_reaches_the_server() {
+    let server = Arc::new(ServerWithAbilities::default());
+    let mut node = InstructedNode::start(server.clone()).await;
+    let target = |range, range_epoch| RegionTarget { range: Some(range), range_epoch, ..plain_target(4, 9) };
+    let narrower = KeyRange { end: "t".into(), ..keys("m") };
+    for (target, misfit) in [
+        (target(KeyRange { keyspace_id: 2, ..keys("m") }, 9), admin::Misfit::OtherRegion),
+        (RegionTarget { created_at_ms: 5, ..plain_target(4, 9) }, admin::Misfit::OtherRegion),
+        (target(narrower.clone(), 2), admin::Misfit::OutdatedRange),
+    ] {
+        for candidate in [false, true] {
+            let regions = vec![RegionTarget { candidate, ..target.clone() }];
+            let outcome = node.send(Action::OpenRegions(OpenRegions { regions })).await;
+            assert_eq!((outcome.misfit(), outcome.storage_epoch), (misfit, 0), "{}", outcome.error);
+        }
+    }
+    assert!(server.0.lock().unwrap().is_empty() && node.node.task.keeper().is_empty());
+    assert_eq!(node.open(target(narrower, 3)).await, "");
 }
 
 /// Checks that a region gets no read guard between a take-over and its first lease. A restore may have

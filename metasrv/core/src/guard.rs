@@ -166,6 +166,17 @@ rules! {
         LongLeaseIsWaitedFor = "a leader's waits and its term's record keep a longer length until the last such lease has expired",
         LoweringCountsAtOnce = "a leader grants no longer lease while a write that lowers its term's record may take effect",
         UnrecordedLeasesAreLong = "if the records of earlier terms may be lost, the wait covers the longest possible lease",
+        DroppedHoldersAreAwaited = "a keyspace gets no lease while a holder of a dropped keyspace with its name may have one",
+        DropCoversEarlierTerms = "the wait for a dropped keyspace's holder covers the leases of earlier terms",
+        DropIsRecordedFirst = "a leader stores that a drop is incomplete before it deletes a keyspace's routes",
+        DropOutlivesLeader = "after an incomplete drop, a new leader holds new keyspaces until earlier leases have expired",
+        HoldOutlivesLeader = "a new leader continues the hold of a keyspace that waits for a dropped one",
+        ColdLeaderHolds = "a leader that has not just heard its predecessor assumes a rollback of the store",
+        StampsShowRollback = "a stamp that the store lacks proves a rollback",
+        RollCallIsComplete = "a roll call releases a pool only if it has more witnesses than absent processes",
+        RollCallListens = "a roll call releases no pool during its first heartbeat interval",
+        WitnessIsRecorded = "only the process that the store records is a witness in a roll call",
+        HoldCoversOtherSettings = "the hold after a rollback covers the longest lease that a replica or a stamp names",
     }
     /// Rules whose removal the simulator detects.
     SIMULATION {
@@ -181,9 +192,16 @@ rules! {
         ProgressIsProof = "a replica that works through a backlog keeps its election lease, although its self-checks are late",
         RelistWaitsForCalm = "a leader that steps down in an overload lists the store only after the overload",
         LagLengthensLeases = "a leader that is far behind its input grants longer leases",
+        RequestNamesInstallation = "a datanode refuses a request that followed a route of another installation, or of a copy",
     }
     /// Rules whose removal ordinary tests detect.
     TESTS {
+        DisagreementStops = "a new client joins no cluster while its configured replicas belong to several",
+        OwnClusterKeeps = "a client joins no copy while a replica of its own lineage responds",
+        CopyMustBeConfigured = "a client joins a copy only through a configured address",
+        CopyMustSucceed = "a client joins a copy only if that began after its own leader was last heard, or has most of its addresses",
+        TwinIsACopy = "a leader that has led at the same time as the client's own belongs to a copy",
+        ResumeNeedsOneHistory = "a route watch resumes only at a replica that has watched the store since the routes were confirmed",
         SuspectsOpenApart = "regions that were being opened at the same crashes are retried in separate batches",
         OtherDeathsExcuse = "the back-off of a quarantined region starts again if processes also die without it",
         SmallRegionsProveSooner = "a small region is not blamed for the death of a process that has served it for 0.5 s",
@@ -216,9 +234,19 @@ rules! {
         PredecessorDrains = "the successor of an overloaded leader does not count silence while datanodes may still wait for that leader",
         SilenceFollowsLease = "a datanode is lost only after it has been silent for the longest lease that it may have",
         LongLeasesAreInherited = "a new leader begins with long leases if its predecessor had them",
-        LostTermsHoldGrants = "a leader grants nothing while leases may be valid that the store does not record",
-        LongLeaseIsRemembered = "a replica that has seen long leases notices a store that no longer records them",
+        LostTermsHoldGrants = "a leader renews only valid leases while others may be valid that the store does not record",
+        WritesNeedLastChange = "a leader's write fails if the store has lost that leader's last change",
         LongLeasesOutlastShedding = "leases stay long while the leader tries its normal pace after an overload",
+        UnnamedStorageIsPrivate = "datanodes that report no storage id share a storage only if the operator has declared that",
+        ReadsAreLogged = "a read of etcd goes through its Raft log, or follows a request that did",
+        OpenChecksOwner = "a region does not open on the data of another keyspace or region",
+        OpenChecksRange = "a region does not open with a range that its storage has replaced, at any epoch",
+        OpenChecksTakers = "a region does not open if another region has taken its keys over",
+        RollbackRaisesEpochs = "after a rollback of the store, every route gets an epoch above those of the lost history",
+        RollbackComparesRanges = "after a rollback, a route yields to stored ranges that are newer than its own, whatever its epoch",
+        RollbackHoldsUnlisted = "after a rollback, a storage that cannot be listed is held if a datanode shows a lost region",
+        StoredIdsAreChecked = "a leader issues a region id only after it has checked the storages for higher ones",
+        ReportedIdsCount = "a region that a datanode has open under an id that was never issued proves a rollback",
         UncheckedRoutesAreHeld = "a restored route that the storage cannot confirm stays closed until an operator confirms it",
     }
     /// Rules that the interruption test checks on a real storage.

@@ -13,21 +13,28 @@ pub mod backlog;
 pub mod backoff;
 pub mod balance;
 pub mod catalog;
+#[doc(hidden)]
+pub mod cluster_choice;
 pub mod detector;
 pub mod digest;
 pub mod disruption;
+#[doc(hidden)]
+pub mod dropped;
 pub mod election;
 #[doc(hidden)]
 pub mod exemption;
 pub mod failover;
 pub mod failover_brake;
 pub mod file_system;
+#[doc(hidden)]
+pub mod fit;
 pub mod follower;
 pub mod grant;
 pub mod guard;
 pub mod handover;
 pub mod health_verdict;
 pub mod id;
+pub mod identity;
 pub mod impairment;
 pub mod incarnation;
 pub mod keyspace;
@@ -51,14 +58,17 @@ pub mod procedure;
 pub mod quarantine;
 pub mod recovery;
 pub mod region_map;
+pub mod roll_call;
 pub mod served;
 pub mod sharding;
 mod share;
+pub mod stamp;
 pub mod stats;
 pub mod suspicion;
 pub mod time;
 pub mod timing;
 pub mod udp_renewal;
+pub mod unnamed_storage;
 
 #[doc(hidden)]
 pub use health_verdict as verdict;

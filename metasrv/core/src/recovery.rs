@@ -57,7 +57,7 @@ impl Span {
         Span { start: start.to_vec(), end: end.to_vec() }
     }
 
-    fn contains(&self, key: &[u8]) -> bool {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.start.as_slice() <= key && (self.end.is_empty() || key < self.end.as_slice())
     }
 }

@@ -9,7 +9,7 @@ use metasrv_core::grant::Reported;
 use metasrv_core::guard::{Rule, enabled};
 use metasrv_core::id::{Epoch, Incarnation, NodeKey, RegionId};
 use metasrv_core::time::BootTime;
-use metasrv_proto::admin::{RegionOutcome, RegionTarget};
+use metasrv_proto::admin::{Misfit, RegionOutcome, RegionTarget};
 use metasrv_proto::meta::mailbox_message;
 use metasrv_store::schema::event;
 use metasrv_store::schema::region::{Region, served_to_proto};
@@ -60,7 +60,8 @@ impl Opener {
         if !process.is_some_and(|process| self.nodes.may_be_granted(node, process)) {
             return;
         }
-        let targets = self.nodes.get(node).map(|it| self.opening_targets(&it, regions)).unwrap_or_default();
+        let entry = self.nodes.get(node).filter(|it| !self.fencing.is_on_hold(it, self.term.now()));
+        let targets = entry.map(|it| self.opening_targets(&it, regions)).unwrap_or_default();
         if targets.is_empty() {
             return;
         }
@@ -98,24 +99,27 @@ impl Opener {
             if epoch > route.epoch {
                 ahead.push(Reported { region, epoch });
             }
+            if outcome.misfit() == Misfit::OutdatedRange {
+                self.recovery.report_outdated(&entry, region);
+            }
             if outcome.storage_is_behind {
                 self.recovery.record_behind(region, outcome.error.chars().take(MAX_ERROR_BYTES).collect());
             }
         }
-        self.recovery.catch_up(node, &mut entry, ahead);
+        self.recovery.report_ahead(node, &mut entry, ahead);
         drop(entry);
         self.nodes.mark_unserved(node);
     }
 
     /// Returns the targets of an instruction to open these regions. Omits regions that wait for recovery
-    /// after a restore, or are quarantined. Also omits keyspace regions whose epoch has changed, because their current range
+    /// after a restore or for a drop, or are quarantined. Also omits keyspace regions whose epoch has changed, because their current range
     /// belongs to another epoch.
     pub fn opening_targets(&self, node: &Node, regions: &[Reported]) -> Vec<RegionTarget> {
         let storage: &str = node.storage.id();
         let may_waive_lease = self.fencing.allows_writes_past_lease(storage);
         let (quarantine, now) = (self.quarantine.suspects(), self.term.now());
         let target = |wanted: &Reported| {
-            if quarantine.delays_open(node, wanted.region, now) {
+            if quarantine.delays_open(node, wanted.region, now) || node.regions.awaits_drop(wanted.region) {
                 return None;
             }
             let known = node.regions.get(&wanted.region);
@@ -147,6 +151,8 @@ impl Opener {
                 takes_over: about.and_then(|about| about.takes_over.as_deref().cloned()),
                 served: about.and(node.served_of(wanted.region)).map(served_to_proto),
                 source_served: about.and_then(|about| about.source_served()).map(served_to_proto),
+                range_epoch: known.map_or(0, |region| region.range_epoch().0),
+                created_at_ms: known.filter(|it| it.range().is_none()).map_or(0, |it| it.created_at_ms),
                 keyspace: name.map(|name| name.to_string()).unwrap_or_default(),
                 ..RegionTarget::default()
             })
@@ -192,8 +198,8 @@ impl Opener {
             if !entry.liveness.is_seen() {
                 continue;
             }
-            some_named |= !entry.storage.id().is_empty();
-            if entry.storage.id().is_empty() {
+            some_named |= !entry.storage.reported_id().is_empty();
+            if metasrv_core::unnamed_storage::is_private(entry.storage.id()) {
                 unnamed.push(key.id);
             }
             if let Some(region) = entry.regions.without_data().first() {

@@ -17,18 +17,21 @@ use metasrv_store::schema::record;
 use metasrv_store::schema::region::{
     AttributeInterner, Region, RouteAttributes, SharedAttributes, served_to_proto,
 };
+use metasrv_store::store::Change;
+use metasrv_store::store::fenced::MAX_WRITES;
 use metasrv_store::store::fenced::{CommitError, Write};
-use metasrv_store::store::{Change, MAX_CHANGES};
 use parking_lot::Mutex;
 
 use crate::channels::ControlError;
 use crate::fencing::Fencing;
 use crate::followers::Followers;
 use crate::nodes::{Node, NodeTable};
+use crate::recovery::Recovery;
 use crate::term::TermHandles;
 
 pub use create::{CreateError, NewRegions, no_candidate_reason};
 pub(crate) use dedicated::DedicatedStorages;
+pub use drop::LastWriter;
 pub use edits::RouteEdit;
 pub use ranges::{RangeRegion, SplitOrigin};
 pub(crate) use region_ids::RegionIdCounter;
@@ -67,6 +70,7 @@ pub struct Routes {
     nodes: Arc<NodeTable>,
     fencing: Arc<Fencing>,
     followers: Arc<Followers>,
+    recovery: Arc<Recovery>,
 }
 
 impl Routes {
@@ -75,6 +79,7 @@ impl Routes {
         nodes: &Arc<NodeTable>,
         fencing: &Arc<Fencing>,
         followers: &Arc<Followers>,
+        recovery: &Arc<Recovery>,
         counter: RegionIdCounter,
     ) -> Routes {
         Routes {
@@ -84,6 +89,7 @@ impl Routes {
             nodes: Arc::clone(nodes),
             fencing: Arc::clone(fencing),
             followers: Arc::clone(followers),
+            recovery: Arc::clone(recovery),
         }
     }
 
@@ -106,6 +112,7 @@ impl Routes {
             pinned: region.attributes.pinned,
             served: region.attributes.served.map(served_to_proto),
             source_served: region.attributes.source_served().map(served_to_proto),
+            range_epoch: region.attributes.range_epoch.0,
         }
     }
 
@@ -142,7 +149,7 @@ impl Routes {
         }
         writes.extend(others);
         writes.extend(self.term.writer.timeline_entry(events));
-        if writes.len() > MAX_CHANGES {
+        if writes.len() > MAX_WRITES {
             return Err(RelocateError::TooMany(writes.len()));
         }
         let revision = match self.term.writer.commit(writes).await {
@@ -177,6 +184,7 @@ impl Routes {
             DataOutcome::Lost => Arc::new(region.attributes.with_common(|common| SharedAttributes {
                 storage: None,
                 loss_accepted: change.epoch,
+                range_epoch: region.range().map_or(Epoch(0), |_| change.epoch),
                 restored: Epoch(0),
                 served: None,
                 source_served: None,
@@ -248,6 +256,7 @@ impl Routes {
             && region.attributes.served == served
             && region.attributes.loss_accepted == loss_accepted
             && region.attributes.takes_over == takes_over
+            && region.attributes.range_epoch == region.range_epoch()
         {
             return Arc::clone(&region.attributes);
         }
@@ -257,6 +266,7 @@ impl Routes {
             loss_accepted,
             takes_over,
             served,
+            range_epoch: region.range_epoch(),
             ..common
         });
         self.attribute_interner.lock().intern(about)

@@ -12,6 +12,7 @@ mod layout;
 mod races;
 mod ranges;
 mod rewinds;
+mod rollbacks;
 mod storage_checks;
 mod sweeps;
 mod upkeep;

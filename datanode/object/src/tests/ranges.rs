@@ -45,7 +45,7 @@ async fn an_undo_returns_the_keys_after_compactions() {
     a.open(1, 3, "", "").await;
     assert_eq!(a.content(1).await, pairs([("ada", "1"), ("uma", "1")]));
     let late = request(3, 2, range("m", "")).with_take_over(part(1, 2, range("m", "")));
-    assert!(b.try_open(&late).await.unwrap_err().message.contains("was undone"));
+    assert_eq!(b.try_open(&late).await.unwrap_err().storage_epoch, Some(Epoch(3)));
 }
 
 #[tokio::test(start_paused = true)]

@@ -29,8 +29,8 @@ const COPY_RESERVE: u64 = 64 << 10;
 const NO_SOURCE: RegionId = RegionId(0);
 
 impl RegionStore {
-    /// Performs the request's take-over from `source`, then adopts and records the request's range. This
-    /// store must be the writer of the request's epoch, and must not have accepted a put under it.
+    /// Performs the request's take-over from `source`, then adopts and records the request's range or creation
+    /// time. This store must be the writer of the request's epoch, and must not have accepted a put under it.
     ///
     /// # Errors
     /// The store is fenced, the source's files are missing, or the copy fails. The call can be repeated.
@@ -39,7 +39,10 @@ impl RegionStore {
         request: &OpenRequest,
         source: Option<&RegionStore>,
     ) -> Result<(), KeyValueError> {
-        let Some(range) = &request.range else { return Ok(()) };
+        let Some(range) = &request.range else {
+            let created = request.created_at_ms.map(|at| self.ranges.append_creation(at));
+            return created.unwrap_or(Ok(())).map_err(storage_error);
+        };
         if request.loss_accepted {
             self.clear_outdated(request.epoch, range)?;
         }
@@ -53,20 +56,6 @@ impl RegionStore {
         // metasrv fences a region before it lists the recorded ranges. Either that list has this record, or
         // this check fails.
         self.check_not_fenced(request.epoch)
-    }
-
-    /// Fails if metasrv has lost a split or merge, and has used its epoch again.
-    ///
-    /// # Errors
-    /// [`KeyValueError::Fenced`] with a higher epoch, which makes metasrv compare the ranges.
-    pub fn check_range(&self, epoch: Epoch, range: &KeyRange) -> Result<(), KeyValueError> {
-        match self.ranges.read().map_err(storage_error)?.iter().any(|(at, had)| *at == epoch && had != range)
-        {
-            true => {
-                Err(KeyValueError::Fenced { stored: self.newest_epoch()?.max(epoch).next(), offered: epoch })
-            }
-            false => Ok(()),
-        }
     }
 
     fn copy_part(

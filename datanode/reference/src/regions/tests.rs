@@ -1,8 +1,9 @@
 //! Tests of the directory storage through the SDK's traits.
 
 mod following;
+mod rollbacks;
 
-use datanode::DataDirectory;
+use datanode::{DataDirectory, Recovery as _};
 
 use super::*;
 

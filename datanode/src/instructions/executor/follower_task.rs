@@ -8,9 +8,11 @@ use metasrv_core::id::Epoch;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::InstructionExecutor;
+use super::opening::Opener;
 use crate::abilities::FollowOutcome;
 use crate::instructions::region_work::catch_panic;
 use crate::lease::followers::follower::{CopyPhase, FollowCall, Follower, Turn};
+use crate::open_request::OpenRequest;
 use crate::region_server::{OpenAs, OpenOptions, RegionError, RegionServerEvent};
 
 /// Delay before a copy is opened again after its first error, and the limit to which further errors double it.
@@ -51,7 +53,16 @@ impl InstructionExecutor {
     ) -> Result<(), RegionError> {
         follower.set_phase(CopyPhase::Opening);
         let options = OpenOptions::candidate(epoch);
-        let opened = catch_panic(async { self.server.open(follower.region, options).await }).await;
+        let request = OpenRequest {
+            range: follower.range().map(Arc::unwrap_or_clone),
+            installation: self.client.installation(),
+            ..OpenRequest::new(follower.region, epoch)
+        };
+        let open = async {
+            self.check_fit(&request, Opener::Follower).await?;
+            self.server.open(follower.region, options).await
+        };
+        let opened = catch_panic(open).await;
         match &opened {
             Ok(()) => follower.set_phase(CopyPhase::Open),
             Err(error) => self.discard_copy(follower, error.clone(), turn).await,

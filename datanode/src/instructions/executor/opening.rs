@@ -14,6 +14,8 @@ use metasrv_core::keyspace::check_name;
 use metasrv_proto::admin::RegionTarget;
 
 use super::InstructionExecutor;
+use crate::abilities::StoredRegion;
+use crate::fit_check::check_owner;
 use crate::instructions::action::{Action, WorkKey};
 use crate::instructions::region_work::catch_panic;
 use crate::open_request::OpenRequest;
@@ -31,6 +33,15 @@ const MAX_NAMED_KEYSPACES: usize = 2_000;
 /// Rise of the epoch after which a process adds a keyspace's name to the catalog again.
 const RENAME_AFTER_EPOCHS: u64 = 100_000;
 
+/// The purpose of an open, which decides how it is compared with the storage's records.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Opener {
+    Writer,
+    Candidate,
+    /// A follower may lag behind its route. It serves only while the storage is at its epoch, whose writer was checked.
+    Follower,
+}
+
 impl InstructionExecutor {
     pub(super) async fn open_candidate(
         &self,
@@ -42,6 +53,8 @@ impl InstructionExecutor {
         if is_open_as(held, options)? {
             return Ok(());
         }
+        let request = OpenRequest::from_target(target, self.client.installation(), false);
+        self.check_fit(&request, Opener::Candidate).await?;
         if let Some(follower) = self.keeper.follower(region) {
             return self.open_follower_as_candidate(&follower, target).await;
         }
@@ -84,7 +97,11 @@ impl InstructionExecutor {
             tracing::warn!(%region, %epoch, "opening a region whose data loss an operator has accepted");
         }
         self.promote_follower(&mut request).await;
-        let (opened, named) = tokio::join!(self.open_beside_followers(&request), self.name_keyspace(target));
+        let open = async {
+            self.check_fit(&request, Opener::Writer).await?;
+            self.open_beside_followers(&request).await
+        };
+        let (opened, named) = tokio::join!(open, self.name_keyspace(target));
         let opened = opened.and(named);
         if let Some(part) = &request.take_over {
             self.close_source(part.from, WorkKey::CloseSource(region, epoch));
@@ -102,6 +119,40 @@ impl InstructionExecutor {
             self.keeper.write_until_refused(region, epoch);
         }
         Ok(())
+    }
+
+    /// Fails if the request contradicts the storage's records.
+    pub(super) async fn check_fit(&self, request: &OpenRequest, opener: Opener) -> Result<(), RegionError> {
+        let abilities = self.server.abilities();
+        let only_fences = request.range.is_none() && request.created_at_ms.is_none();
+        let Some(storage) = abilities.recovery.filter(|_| !only_fences) else { return Ok(()) };
+        if opener == Opener::Writer && storage.checks_opens() {
+            return Ok(());
+        }
+        catch_panic(async {
+            let served = async {
+                let is_due = opener == Opener::Candidate && request.served.is_some();
+                if is_due { storage.check_served(request).await } else { Ok(()) }
+            };
+            let (stored, ()) = tokio::try_join!(storage.stored_region(request.region), served)?;
+            let stored = stored.unwrap_or_else(|| StoredRegion::new(request.region, Epoch(0)));
+            let checked = match opener {
+                Opener::Writer => self.fit.check(request, &stored, storage).await,
+                Opener::Candidate => self.fit.check_ranges(request, &stored, storage).await,
+                Opener::Follower => check_owner(request, &stored),
+            };
+            let (Err(_), Some(catalog)) = (&checked, abilities.catalog) else { return checked };
+            // The records of another installation would look like changes that metasrv has lost.
+            match (catalog.installation().await?, request.installation) {
+                (found @ 1.., own @ 1..) if found != own => Err(RegionError::new(format!(
+                    "the storage holds the regions of installation {found:016x}, but metasrv is installation \
+                     {own:016x}. Give each installation its own storage. If metasrv has lost its store, run \
+                     `metactl recover`"
+                ))),
+                _ => checked,
+            }
+        })
+        .await
     }
 
     /// Adds the name of the region's keyspace to the storage's catalog, unless this process has done so.

@@ -235,6 +235,8 @@ fn encode_instruction(term: u64, tell: &AddressedInstruction, routed: RegionTarg
         served: routed.served,
         source_served: routed.source_served,
         keyspace: routed.keyspace.clone(),
+        range_epoch: routed.range_epoch,
+        created_at_ms: routed.created_at_ms,
         ..RegionTarget::default()
     };
     let action = match tell.instruction {

@@ -161,10 +161,11 @@ impl UndoPlan {
         }
         let epoch = highest.next();
         let edit = |(piece, route): &(RangeRegion, Region), range: Option<KeyRange>| {
+            let range_epoch = route.epoch.next();
             let about = |range: KeyRange| {
                 route
                     .attributes
-                    .with_common(|common| SharedAttributes { takes_over: None, ..common })
+                    .with_common(|common| SharedAttributes { takes_over: None, range_epoch, ..common })
                     .with_range(&range)
             };
             let changed = range.map(|range| route.with_attributes(about(range)).with_epoch(epoch, 0));
@@ -181,6 +182,7 @@ impl UndoPlan {
                     takes_over: None,
                     bound_is_kept: true,
                     served: common.source_served,
+                    range_epoch: epoch,
                     ..common
                 });
                 let route = Some(Region::new(epoch, 0, wall_clock_ms(), about.with_range(&self.keys)));

@@ -212,6 +212,8 @@ impl Routes {
             .with_common(|common| SharedAttributes {
                 takes_over: takes_over.map(Arc::new),
                 source_served,
+                // The epoch of a merge can be higher, and would hide a change that this region's route lacks.
+                range_epoch: piece.epoch.next(),
                 ..common
             })
             .with_range(&range);

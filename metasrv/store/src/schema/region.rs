@@ -77,6 +77,8 @@ pub struct SharedAttributes {
     pub served: Option<Served>,
     /// The same for the source of `takes_over`.
     pub source_served: Option<Served>,
+    /// The epoch from which the route has had its range. 0 stands for the route's epoch: see [`Region::range_epoch`].
+    pub range_epoch: Epoch,
 }
 
 /// Converts a region's state to its protobuf form.
@@ -117,6 +119,7 @@ impl RouteAttributes {
             pinned: route.pinned,
             served: route.served.map(served_from_proto),
             source_served: route.source_served.map(served_from_proto),
+            range_epoch: Epoch(route.range_epoch),
             ..SharedAttributes::new(&route.reason, &route.group)
         };
         RouteAttributes { common: Arc::new(common), range: route.range.as_ref().map(PackedRange::from) }
@@ -171,6 +174,15 @@ impl Region {
     /// Returns the region's keyspace and key range, if it belongs to a keyspace.
     pub fn range(&self) -> Option<&PackedRange> {
         self.attributes.range.as_ref()
+    }
+
+    /// Returns the epoch from which the route has had its range, or 0 for a region outside any keyspace. A storage that
+    /// contradicts the range from that epoch on has a split or merge that the route lacks.
+    pub fn range_epoch(&self) -> Epoch {
+        match self.attributes.range_epoch {
+            Epoch(0) if self.range().is_some() => self.epoch,
+            epoch => epoch,
+        }
     }
 
     /// Returns the label of the region's group.
