@@ -66,6 +66,7 @@ faults! {
     EtcdSlow = "etcd-slow",
     EtcdFull = "etcd-full",
     EtcdCompacted = "etcd-compacted",
+    EtcdOldBugs = "etcd-old-bugs",
 }
 
 /// One step that begins or ends a fault. Each `String` is the name of a host.
@@ -115,6 +116,8 @@ pub enum Action {
     Full(bool),
     /// Compacts etcd's history up to the current revision.
     Compact,
+    /// Turns the two bugs of old etcd releases on (`true`) or off.
+    OldBugs(bool),
 }
 
 /// One occurrence of a fault, with its randomly chosen targets and duration.
@@ -319,6 +322,12 @@ pub fn draw(fault: Fault, cast: &Cast<'_>, random: &mut StdRng) -> Plan {
             draft.end(Action::Full(false));
         }
         Fault::EtcdCompacted => draft.begin(Action::Compact),
+        Fault::EtcdOldBugs => {
+            // The bugs matter to a leader that has lost its election key without noticing.
+            draft.stop(cast.leader);
+            draft.begin(Action::OldBugs(true));
+            draft.steps.push((lasts + Duration::from_secs(2), Action::OldBugs(false)));
+        }
     }
     Plan { fault, steps: draft.steps, lasts, about: draft.about }
 }

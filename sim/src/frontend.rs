@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use metasrv_client::{Route, Router};
+use metasrv_client::{Route, Router, is_misdirected};
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{GetRequest, PutRequest};
 use metasrv_tls::{DeferredClose, Dialer};
@@ -104,7 +104,8 @@ impl Frontend {
         let put = async |route: Route| {
             let (route, channel) = self.way(route)?;
             let request = PutRequest { region_id: route.region_id, key: vec![key], value: value.clone() };
-            let answer = tokio::time::timeout(ANSWER, KeyValueClient::new(channel).put(request)).await;
+            let answer =
+                tokio::time::timeout(ANSWER, KeyValueClient::new(channel).put(route.request(request))).await;
             self.heard(&route, answer).map(|_| number)
         };
         router.call_idempotent(&[key], LIMIT, put).await.ok()
@@ -123,7 +124,8 @@ impl Frontend {
     ) -> Result<Option<Vec<u8>>, Status> {
         let (route, channel) = self.way(route)?;
         let request = GetRequest { region_id: route.region_id, key: vec![key], max_age_ms };
-        let answer = tokio::time::timeout(ANSWER, KeyValueClient::new(channel).get(request)).await;
+        let answer =
+            tokio::time::timeout(ANSWER, KeyValueClient::new(channel).get(route.request(request))).await;
         self.heard(&route, answer).map(|answer| answer.value)
     }
 
@@ -151,15 +153,18 @@ impl Frontend {
         Ok((used, channel))
     }
 
-    /// Returns the result of a request. Discards the connection after a timeout or `UNAVAILABLE`, so that the
-    /// next request reconnects.
+    /// Returns the result of a request. Discards the connection after a timeout, `UNAVAILABLE` or a wrong receiver,
+    /// so that the next request reconnects.
     fn heard<T>(
         &self,
         route: &Route,
         answer: Result<Result<tonic::Response<T>, Status>, tokio::time::error::Elapsed>,
     ) -> Result<T, Status> {
         let answer = answer.unwrap_or_else(|_| Err(Status::unavailable("no answer")));
-        if answer.as_ref().is_err_and(|status| status.code() == tonic::Code::Unavailable) {
+        if answer
+            .as_ref()
+            .is_err_and(|status| status.code() == tonic::Code::Unavailable || is_misdirected(status))
+        {
             let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
             channels.remove(&*route.node_addr);
         }

@@ -131,6 +131,7 @@ fn one(key: &[u8]) -> Result<u8, Status> {
 #[tonic::async_trait]
 impl KeyValue for KeyValueService {
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+        self.keeper.check_request(&request)?;
         let PutRequest { region_id, key, value } = request.into_inner();
         let value = value.try_into().map(u64::from_be_bytes);
         let value = value.map_err(|_| Status::invalid_argument("value: it is a number of eight bytes"))?;
@@ -139,6 +140,7 @@ impl KeyValue for KeyValueService {
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
+        self.keeper.check_request(&request)?;
         let GetRequest { region_id, key, max_age_ms } = request.into_inner();
         let (region, key) = (RegionId(region_id), one(&key)?);
         let value = match self.copies.as_deref().zip(max_age_ms) {

@@ -33,5 +33,6 @@ pub mod seeds;
 pub mod settings;
 pub mod storage;
 pub mod trace;
+pub mod twins;
 pub mod worker;
 pub mod world;

@@ -52,6 +52,8 @@ pub fn config(host: &str, timing: Timing) -> Config {
         etcd_compaction: false,
         adaptive_lease: true,
         initial_fencing: false,
+        installation: None,
+        unnamed_storage: Some("unnamed".to_owned()),
         console: Default::default(),
         log: LogConfig { level: "info".to_owned(), format: LogFormat::Text },
         tls: None,

@@ -26,6 +26,7 @@ use crate::mutation::Mutation;
 use crate::operator::Operation;
 use crate::settings::initial_followers;
 use crate::trace::{Lines, Trace};
+use crate::twins;
 use crate::world::{ROUND, World, nanos};
 
 /// Time limit for the start of a cluster without faults.
@@ -76,6 +77,8 @@ pub struct Look {
     pub healing: bool,
     /// Whether the run has only the phase `overload`.
     pub overload: bool,
+    /// Whether the run has only the phase `twins`.
+    pub twins: bool,
 }
 
 impl Default for Look {
@@ -89,6 +92,7 @@ impl Default for Look {
             steady: Duration::ZERO,
             healing: false,
             overload: false,
+            twins: false,
         }
     }
 }
@@ -235,8 +239,11 @@ impl Run {
 
     fn run_phases(
         &mut self,
-        Look { steady, healing, overload, mutation, short, .. }: Look,
+        Look { steady, healing, overload, twins, mutation, short, .. }: Look,
     ) -> Result<(), Broken> {
+        if twins || mutation.is_some_and(twins::detects) {
+            return self.phase("twins", |run| run.meet_twins(run.seed, mutation));
+        }
         self.phase("start", Run::rise)?;
         if healing || mutation.is_some_and(Mutation::concerns_healing) {
             return self.phase("healing", |run| run.heal(run.seed));
@@ -269,7 +276,15 @@ impl Run {
             // The replicas must first forget the overloads that other faults have caused.
             self.phase("overload", |run| run.overload(run.seed / 4, STABLE_TERM_DURATION + SLACK))?;
         }
+        if self.seed.is_multiple_of(4) && !short && mutation.is_none() {
+            self.phase("twins", |run| run.meet_twins(run.seed / 4, None))?;
+        }
         Ok(())
+    }
+
+    /// Runs a scenario of the phase `twins`, which leaves this run's cluster behind.
+    fn meet_twins(&mut self, number: u64, mutation: Option<Mutation>) -> Result<(), Broken> {
+        twins::run(self.seed, number, mutation, &self.world.trace, &mut self.world.now)
     }
 
     /// Runs a phase, and records its length.
@@ -499,6 +514,6 @@ fn rotated_faults(seed: u64) -> impl ExactSizeIterator<Item = Fault> {
     (first..first + ROTATED_FAULTS).map(|index| Fault::ALL[index % Fault::ALL.len()])
 }
 
-fn broken(invariant: &str, what: String) -> Broken {
+pub(crate) fn broken(invariant: &str, what: String) -> Broken {
     Broken { invariant: invariant.to_owned(), what }
 }

@@ -393,6 +393,7 @@ impl World {
             Action::SlowWrites(millis) => self.etcd.slow_writes(*millis),
             Action::Full(full) => self.etcd.out_of_space(*full),
             Action::Compact => self.etcd.compact(),
+            Action::OldBugs(is_on) => self.etcd.set_old_bugs(*is_on),
         }
     }
 
@@ -406,7 +407,7 @@ impl World {
         let started = match self.machines[at].runs {
             Runs::Etcd => {
                 let (etcd, net) = (self.etcd.clone(), self.net.clone());
-                self.machines[at].host.start(now, serve_etcd(etcd, net))
+                self.machines[at].host.start(now, serve_etcd(etcd, net, ""))
             }
             Runs::Replica => {
                 let (shutdown, told) = watch::channel(false);
@@ -473,11 +474,12 @@ pub(crate) fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Serves all members of the model etcd. They run in one process, because they share one state.
-pub(crate) async fn serve_etcd(etcd: ModelEtcd, net: Net) {
+/// Serves all members of the model etcd. They run in one process, because they share one state. `prefix` begins
+/// their host names.
+pub(crate) async fn serve_etcd(etcd: ModelEtcd, net: Net, prefix: &'static str) {
     let mut members = tokio::task::JoinSet::new();
     for member in 0..MEMBERS {
-        let incoming = net.of(&format!("e{member}")).listen(ETCD_PORT);
+        let incoming = net.of(&format!("{prefix}e{member}")).listen(ETCD_PORT);
         members.spawn(etcd.member(member).serve_with_incoming(incoming));
     }
     while members.join_next().await.is_some() {}

@@ -24,6 +24,13 @@ fn fixed_seeds_hold() {
     assert!(output.status.success(), "{said}");
 }
 
+/// Goal: nothing is mistaken for another installation, a copy or an older state. Method: each scenario of that phase once.
+#[test]
+fn twins_are_told_apart() {
+    let (output, said) = sim(&["--from", "0", "--seeds", "6", "--twins"]);
+    assert!(output.status.success() && said.contains("0 of 6 seeds failed"), "{said}");
+}
+
 /// Goal: a simulator without its feature `mutations` does not ignore `--without`. Method: expect a refusal.
 #[test]
 fn no_rule_can_be_removed_as_it_is_built() {
@@ -107,6 +114,13 @@ mod sampled {
     fn an_overload_only_slows_the_cluster_down() {
         let (output, said) = sim(&["--from", "0", "--seeds", "3", "--overload"]);
         assert!(output.status.success() && said.contains("0 of 3 seeds failed"), "{said}");
+    }
+
+    /// Goal: the variants of rollbacks and twins hold too. Method: the 24 seeds after those of `make test`.
+    #[test]
+    fn further_twins_are_told_apart() {
+        let (output, said) = sim(&["--from", "6", "--seeds", "24", "--twins"]);
+        assert!(output.status.success() && said.contains("0 of 24 seeds failed"), "{said}");
     }
 
     /// Goal: each change meets every kind of fault. Method: the 16 seeds after those of `make test`. `METASRV_SIM_SEEDS` raises

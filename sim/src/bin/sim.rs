@@ -56,6 +56,9 @@ struct Arguments {
     /// Run only the phase that checks overload
     #[arg(long, conflicts_with = "healing")]
     overload: bool,
+    /// Run only the phase that checks twin installations and rollbacks
+    #[arg(long, conflicts_with_all = ["healing", "overload"])]
+    twins: bool,
     /// With --seed: begin with this many minutes in which only datagrams fail
     #[arg(long, default_value_t = 0, value_name = "MINUTES")]
     steady: u32,
@@ -93,6 +96,7 @@ fn one(seed: u64, arguments: &Arguments) -> Result<bool, String> {
         followers: arguments.followers,
         healing: arguments.healing,
         overload: arguments.overload,
+        twins: arguments.twins,
         steady: Duration::from_secs(60) * arguments.steady,
     };
     let outcome = run(seed, look);
@@ -119,6 +123,7 @@ impl Arguments {
         arguments.extend(self.followers.then(|| "--followers".to_owned()));
         arguments.extend(self.healing.then(|| "--healing".to_owned()));
         arguments.extend(self.overload.then(|| "--overload".to_owned()));
+        arguments.extend(self.twins.then(|| "--twins".to_owned()));
         Ok(Runs { program, jobs: self.jobs, arguments })
     }
 }
@@ -138,7 +143,7 @@ fn many(arguments: &Arguments) -> Result<bool, String> {
     match unread {
         Some(why) => Err(why),
         // Such a batch injects none of the random faults that the report requires.
-        None if arguments.healing || arguments.overload => {
+        None if arguments.healing || arguments.overload || arguments.twins => {
             println!("{} of {} seeds failed", report.failed.len(), arguments.seeds);
             Ok(report.failed.is_empty())
         }

@@ -42,9 +42,9 @@ impl Election for Member {
         let standing =
             Standing { etcd: self.etcd.clone(), key: key.clone(), create_revision, by, won: false };
         standing.first(self, &name).await?;
-        let revision = self.etcd.state().revision();
+        let state = self.etcd.state();
         let leader = Some(LeaderKey { name, key, rev: create_revision, lease });
-        Ok(Response::new(CampaignResponse { header: Some(header(revision)), leader }))
+        Ok(Response::new(CampaignResponse { header: Some(header(&state, state.revision())), leader }))
     }
 }
 

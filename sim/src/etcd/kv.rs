@@ -21,8 +21,8 @@ pub fn asker<T>(request: &Request<T>) -> Option<String> {
 impl Kv for Member {
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         self.ready().await?;
-        let state = self.etcd.state();
-        txn::read(&state, request.get_ref(), state.revision()).map(Response::new)
+        let revision = self.etcd.read_revision();
+        txn::read(&self.etcd.state(), request.get_ref(), revision).map(Response::new)
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
@@ -49,6 +49,11 @@ impl Kv for Member {
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let by = asker(&request);
         let request = request.into_inner();
+        if self.etcd.has_old_bugs()
+            && let Some(stale) = self.etcd.read_only(&request)
+        {
+            return self.ready().await.and(stale).map(Response::new);
+        }
         self.write(|state| txn::commit(state, request, by)).await.map(Response::new)
     }
 
@@ -59,7 +64,7 @@ impl Kv for Member {
         let revision = request.get_ref().revision;
         let done = self.write(|state| {
             state.compact(revision)?;
-            Ok(CompactionResponse { header: Some(header(state.revision())) })
+            Ok(CompactionResponse { header: Some(header(state, state.revision())) })
         });
         done.await.map(Response::new)
     }

@@ -25,7 +25,12 @@ impl Lease for Member {
         let asked = request.into_inner();
         let done = self.write(|state| {
             let (id, ttl) = state.grant(asked.ttl)?;
-            Ok(LeaseGrantResponse { header: Some(header(state.revision())), id, ttl, error: String::new() })
+            Ok(LeaseGrantResponse {
+                header: Some(header(state, state.revision())),
+                id,
+                ttl,
+                error: String::new(),
+            })
         });
         done.await.map(Response::new)
     }
@@ -38,7 +43,7 @@ impl Lease for Member {
         let id = request.get_ref().id;
         let done = self.write(|state| {
             state.revoke(id, by)?;
-            Ok(LeaseRevokeResponse { header: Some(header(state.revision())) })
+            Ok(LeaseRevokeResponse { header: Some(header(state, state.revision())) })
         });
         done.await.map(Response::new)
     }
@@ -55,9 +60,10 @@ impl Lease for Member {
         tokio::spawn(async move {
             while let Ok(Some(LeaseKeepAliveRequest { id })) = asked.message().await {
                 let answer = member.ready().await.map(|()| {
+                    let least = i64::from(member.etcd.has_old_bugs());
                     let mut state = member.etcd.state();
-                    let ttl = state.keep_alive(id);
-                    LeaseKeepAliveResponse { header: Some(header(state.revision())), id, ttl }
+                    let ttl = state.keep_alive(id).max(least);
+                    LeaseKeepAliveResponse { header: Some(header(&state, state.revision())), id, ttl }
                 });
                 let failed = answer.is_err();
                 if sender.send(answer).await.is_err() || failed {

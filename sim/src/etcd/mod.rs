@@ -4,6 +4,7 @@
 //! All members share one state, because etcd is linearizable. They differ only in whether they can reach the
 //! others. `tests/linked/tests/store_contract.rs` runs the same checks against this model and a real etcd.
 
+mod bugs;
 mod election;
 mod kv;
 mod lease;
@@ -74,6 +75,8 @@ struct Health {
     lost_per_mille: u32,
     /// Longest time that a write takes, in milliseconds.
     write_ms: u64,
+    /// The revision that reads return while the bugs of old releases are on.
+    stale_revision: Option<i64>,
 }
 
 /// The fate of the response to a write.
@@ -89,18 +92,38 @@ enum Reply {
 impl ModelEtcd {
     /// Creates an empty cluster.
     pub fn new(seed: u64) -> ModelEtcd {
+        ModelEtcd::with_state(seed, State::new(seed))
+    }
+
+    /// Creates a cluster from a backup of this one at `revision`, as `etcdutl snapshot restore` does. A `bump` above 0
+    /// stands for `--bump-revision` with `--mark-compacted`.
+    #[must_use]
+    pub fn restored(&self, revision: i64, bump: i64) -> ModelEtcd {
+        let seed = self.health().random.random();
+        ModelEtcd::with_state(seed, self.state().restored(revision, bump))
+    }
+
+    /// Sets the cluster's id, which each response carries.
+    pub fn set_cluster_id(&self, id: u64) {
+        self.state().cluster_id = id;
+    }
+
+    /// Returns the current revision.
+    pub fn revision(&self) -> i64 {
+        self.state().revision()
+    }
+
+    fn with_state(seed: u64, state: State) -> ModelEtcd {
         let health = Health {
             random: StdRng::seed_from_u64(seed),
             alone: [false; MEMBERS],
             leaderless_until: 0,
             lost_per_mille: 0,
             write_ms: 2,
+            stale_revision: None,
         };
-        let shared = Shared {
-            state: Mutex::new(State::new(seed)),
-            health: Mutex::new(health),
-            changed: value::channel(0).0,
-        };
+        let shared =
+            Shared { state: Mutex::new(state), health: Mutex::new(health), changed: value::channel(0).0 };
         ModelEtcd { shared: Arc::new(shared) }
     }
 
@@ -194,7 +217,7 @@ impl ModelEtcd {
         self.changed();
     }
 
-    /// Reconnects all members, and ends lost responses, slow writes and the out-of-space alarm.
+    /// Reconnects all members, and ends lost responses, slow writes, the out-of-space alarm and the old bugs.
     pub fn heal(&self) {
         for member in 0..MEMBERS {
             self.isolate(member, false);
@@ -202,6 +225,7 @@ impl ModelEtcd {
         self.lose_answers(0);
         self.slow_writes(2);
         self.out_of_space(false);
+        self.set_old_bugs(false);
     }
 
     /// Returns the commits since the last call.

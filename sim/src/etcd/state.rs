@@ -62,6 +62,9 @@ pub struct State {
     history: VecDeque<(i64, Event)>,
     leases: BTreeMap<i64, Lease>,
     next_lease: i64,
+    /// The TTL of every lease that was ever granted, for a restore.
+    ttls: BTreeMap<i64, i64>,
+    pub cluster_id: u64,
     full: bool,
     commits: Vec<Commit>,
     pub expired: u64,
@@ -80,11 +83,40 @@ impl State {
             history: VecDeque::new(),
             leases: BTreeMap::new(),
             next_lease: 0x7000_0000_0000_0000 | i64::try_from(seed & 0xffff_ff00).unwrap_or(0),
+            ttls: BTreeMap::new(),
+            cluster_id: 0x00c1_0573_25a1,
             full: false,
             commits: Vec::new(),
             expired: 0,
             plant: None,
         }
+    }
+
+    /// Returns the state that a backup from `revision` restores. The leases of its keys begin again. A `bump` is added to
+    /// the revision, and marks all earlier ones as compacted. For a compacted `revision`, the oldest known one is used.
+    pub fn restored(&self, revision: i64, bump: i64) -> State {
+        let revision = revision.max(self.compacted);
+        let mut state = State {
+            now: self.now,
+            revision: revision + bump,
+            compacted: if bump > 0 { revision + bump } else { self.compacted },
+            versions: self.versions.clone(),
+            history: self.history.iter().filter(|(at, _)| *at <= revision).cloned().collect(),
+            next_lease: self.next_lease,
+            ttls: self.ttls.clone(),
+            cluster_id: self.cluster_id,
+            ..State::new(0)
+        };
+        for (key, versions) in &mut state.versions {
+            versions.retain(|(at, _)| *at <= revision);
+            let id = versions.last().and_then(|(_, kv)| kv.as_ref()).map_or(0, |kv| kv.lease);
+            if let Some(&ttl) = self.ttls.get(&id) {
+                let lease = Lease { ttl, until: 0, keys: BTreeSet::new(), renewed_at: self.now };
+                state.leases.entry(id).or_insert(lease).keys.insert(key.clone());
+            }
+        }
+        state.extend_leases();
+        state
     }
 
     pub fn now(&self) -> u64 {
@@ -209,6 +241,7 @@ impl State {
         let (id, ttl) = (self.next_lease, ttl.max(LEAST_TTL));
         let until = self.now + u64::try_from(ttl).unwrap_or(0) * SECOND;
         self.leases.insert(id, Lease { ttl, until, keys: BTreeSet::new(), renewed_at: self.now });
+        self.ttls.insert(id, ttl);
         Ok((id, ttl))
     }
 

@@ -23,8 +23,8 @@ const ROUTES: &str = "/sim/v1/region/";
 /// Maximum size of a transaction request, in bytes.
 const MOST_BYTES: usize = 1_572_864;
 
-pub fn header(revision: i64) -> ResponseHeader {
-    ResponseHeader { cluster_id: 0x00c1_0573_25a1, member_id: 1, revision, raft_term: 2 }
+pub fn header(state: &State, revision: i64) -> ResponseHeader {
+    ResponseHeader { cluster_id: state.cluster_id, member_id: 1, revision, raft_term: 2 }
 }
 
 pub fn read(state: &State, request: &RangeRequest, present: i64) -> Result<RangeResponse, Status> {
@@ -56,7 +56,7 @@ pub fn read(state: &State, request: &RangeRequest, present: i64) -> Result<Range
         true => Vec::new(),
         false => found.into_iter().take(limit).cloned().collect(),
     };
-    Ok(RangeResponse { header: Some(header(present)), kvs, more, count })
+    Ok(RangeResponse { header: Some(header(state, present)), kvs, more, count })
 }
 
 fn check_put(state: &State, put: &PutRequest) -> Result<(), Status> {
@@ -84,7 +84,7 @@ pub fn put(write: &mut Write<'_>, put: PutRequest) -> PutResponse {
         false => put.lease,
     };
     write.put(&put.key, put.value, lease);
-    PutResponse { header: Some(header(write.present())) }
+    PutResponse { header: Some(header(write.state(), write.present())) }
 }
 
 pub fn delete(write: &mut Write<'_>, request: &DeleteRangeRequest) -> DeleteRangeResponse {
@@ -92,7 +92,7 @@ pub fn delete(write: &mut Write<'_>, request: &DeleteRangeRequest) -> DeleteRang
         write.state().range(&request.key, &request.range_end, 0).iter().map(|kv| kv.key.clone()).collect();
     let deleted = keys.iter().filter(|key| write.delete(key)).count();
     DeleteRangeResponse {
-        header: Some(header(write.present())),
+        header: Some(header(write.state(), write.present())),
         deleted: i64::try_from(deleted).unwrap_or(i64::MAX),
     }
 }
@@ -202,7 +202,7 @@ pub fn commit(state: &mut State, request: TxnRequest, by: Option<String>) -> Res
         responses.push(ResponseOp { response: Some(response) });
     }
     let revision = write.end();
-    Ok(TxnResponse { header: Some(header(revision)), succeeded, responses })
+    Ok(TxnResponse { header: Some(header(state, revision)), succeeded, responses })
 }
 
 pub fn put_alone(state: &mut State, request: PutRequest, by: Option<String>) -> Result<PutResponse, Status> {

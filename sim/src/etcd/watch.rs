@@ -77,7 +77,7 @@ impl Member {
                 let next = if created.start_revision > 0 { created.start_revision } else { revision + 1 };
                 *watched = Some(Watched { created, next });
                 let mut messages = vec![WatchResponse {
-                    header: Some(header(revision)),
+                    header: Some(header(&self.etcd.state(), revision)),
                     created: true,
                     ..WatchResponse::default()
                 }];
@@ -86,7 +86,7 @@ impl Member {
             }
             RequestUnion::CancelRequest(_) => {
                 *watched = None;
-                let header = Some(header(revision));
+                let header = Some(header(&self.etcd.state(), revision));
                 vec![WatchResponse { header, canceled: true, ..WatchResponse::default() }]
             }
             // Like etcd 3.5.22 and later, ignore a progress request while the watch starts at a future
@@ -99,7 +99,7 @@ impl Member {
             RequestUnion::ProgressRequest(_) => {
                 // Deliver the pending events before the progress notification.
                 let mut messages = self.news(watched);
-                let header = Some(header(revision));
+                let header = Some(header(&self.etcd.state(), revision));
                 messages.push(WatchResponse { header, watch_id: -1, ..WatchResponse::default() });
                 messages
             }
@@ -118,7 +118,7 @@ impl Member {
         // The events of the compaction revision itself are still available.
         if watch.next < state.compacted() {
             let ended = WatchResponse {
-                header: Some(header(revision)),
+                header: Some(header(&state, revision)),
                 canceled: true,
                 compact_revision: state.compacted(),
                 ..WatchResponse::default()
@@ -134,6 +134,6 @@ impl Member {
         if events.is_empty() {
             return Vec::new();
         }
-        vec![WatchResponse { header: Some(header(revision)), events, ..WatchResponse::default() }]
+        vec![WatchResponse { header: Some(header(&state, revision)), events, ..WatchResponse::default() }]
     }
 }

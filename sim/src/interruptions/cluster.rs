@@ -91,7 +91,7 @@ impl Cluster {
             now: Duration::ZERO,
         };
         cluster.etcd.slow_writes(0);
-        cluster.start_process(ETCD, world::serve_etcd(cluster.etcd.clone(), cluster.net.clone()))?;
+        cluster.start_process(ETCD, world::serve_etcd(cluster.etcd.clone(), cluster.net.clone(), ""))?;
         cluster.start_process(OPERATOR, std::future::pending())?;
         cluster.start_replica()?;
         Ok(cluster)

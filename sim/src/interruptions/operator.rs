@@ -213,7 +213,7 @@ impl Operator {
         cluster.note("restore the snapshot");
         cluster.stop_replica()?;
         let (snapshot, digest) = file::decode(snapshot)?;
-        let (etcd, clock) = (self.etcd.clone(), cluster.clock(OPERATOR)?);
+        let etcd = self.etcd.clone();
         let restored = cluster.call(OPERATOR, async move {
             let restore = Restore {
                 store: &EtcdStore::new(etcd)?,
@@ -225,7 +225,6 @@ impl Operator {
                 given_up: None,
                 least_wait: Duration::ZERO,
                 reason: REASON,
-                clock: &*clock,
                 progress: &|_| (),
             };
             restore.run().await

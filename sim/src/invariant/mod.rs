@@ -3,7 +3,7 @@
 //! The checks run outside the simulated processes, so they see every process, the storage and etcd at the
 //! same instant. Those in [`all`] implement [`Invariant`], and run after every tick. `run.rs` calls the
 //! others itself: it polls I13 (convergence), I20 and I22 after the faults have ended, and checks I14 at the
-//! end.
+//! end. The phase in `twins/` has its own invariants.
 //!
 //! Times are in *true time*, the simulator's exact clock, unless a comment names another clock.
 
@@ -38,7 +38,7 @@ use metasrv_proto::admin::{
 };
 
 use crate::datanode::Grant;
-use crate::etcd::{Change, Commit};
+use crate::etcd::{Change, Commit, ModelEtcd};
 use crate::operator::KEYSPACE;
 use crate::replica::PREFIX;
 use crate::world::World;
@@ -163,7 +163,12 @@ impl Ranges {
 
 /// Returns the routes that are now in etcd, each with its region id.
 pub fn routes(world: &World) -> Vec<(u64, RouteRecord)> {
-    let stored = world.etcd.stored(&format!("{PREFIX}/v1/region/"));
+    routes_in(&world.etcd)
+}
+
+/// Returns the routes in any etcd, each with its region id.
+pub fn routes_in(etcd: &ModelEtcd) -> Vec<(u64, RouteRecord)> {
+    let stored = etcd.stored(&format!("{PREFIX}/v1/region/"));
     let routes =
         stored.iter().filter_map(|(key, value)| Some((number(key, "region/")?, decoded(Some(value))?)));
     routes.collect()
