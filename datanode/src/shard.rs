@@ -63,6 +63,7 @@ mod queue;
 mod read;
 mod region;
 mod reload;
+mod rewinds;
 mod serials;
 pub(crate) mod server;
 mod store;

@@ -259,6 +259,15 @@ impl TestMetasrv {
         self.shared.with(|leader| leader.fencing = true);
     }
 
+    /// Adopts a storage that lacks served writes, like `metactl recover`, and waits until all regions are writable.
+    /// Unlike that command, it keeps the ranges of the regions.
+    ///
+    /// # Errors
+    /// A region does not open.
+    pub async fn recover(&self) -> Result<(), TestError> {
+        self.change(|leader| Ok(leader.recover())).await.map(drop)
+    }
+
     /// Returns the id of the region's datanode and the region's epoch, or `None` if the region does not
     /// exist.
     pub fn route(&self, region: RegionId) -> Option<(u64, Epoch)> {

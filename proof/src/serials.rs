@@ -4,6 +4,9 @@
 //! move of the region, or a take-over by another region. The first claim's process may be paused, and never learn of the
 //! second. A failover swaps the servers, so a later one can bring back a history that has diverged.
 //!
+//! An owner in this model continues after a rewind, as with the option `adopt_rewinds`. By default it gives up its region at the
+//! same check instead, so it takes a subset of these steps. `copies.rs` models the hold that follows.
+//!
 //! The steps imitate `datanode/src/shard/{server,write,read,reload}.rs` and `datanode/postgres/src/schema/additions-1.sql`.
 
 use stateright::Property;

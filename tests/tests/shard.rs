@@ -2,6 +2,7 @@
 
 mod change_log;
 mod connections;
+mod copies;
 mod example;
 mod faults;
 mod grpc;

@@ -74,6 +74,9 @@ pub struct Options {
     /// Accepts `fsync = off` and `full_page_writes = off`, for a server whose storage is durable without them. `trust_storage=true` in
     /// the connection string does the same. Default: `false`.
     pub trust_storage: bool,
+    /// Continues at once on a database that has lost acknowledged writes, instead of holding its regions until `metactl recover`.
+    /// `adopt_rewinds=true` in the connection string does the same. Default: `false`.
+    pub adopt_rewinds: bool,
     /// Accepts unlogged tables in the search path. The service must not keep its state in them. Default: `false`.
     pub allow_unlogged_tables: bool,
     /// Largest number of changes in a region's log. The log must hold the writes that arrive while a follower loads. Default: 100,000.
@@ -88,6 +91,7 @@ impl Default for Options {
             max_connections: 16,
             cache_statements: true,
             trust_storage: false,
+            adopt_rewinds: false,
             allow_unlogged_tables: false,
             max_log_entries: 100_000,
             max_log_bytes: 32 << 20,
@@ -125,6 +129,7 @@ pub(crate) struct Settings {
     pub connect_timeout: Duration,
     pub tls: TlsSettings,
     pub trust_storage: bool,
+    pub adopt_rewinds: bool,
     password: Option<String>,
     password_file: Option<PathBuf>,
 }
@@ -141,6 +146,7 @@ impl Settings {
         let password_file =
             parameters.take("passfile").map(PathBuf::from).or(home.map(|home| home.join(".pgpass")));
         let trust_storage = parameters.take_one_of("trust_storage", &["true", "false"])? == Some("true");
+        let adopt_rewinds = parameters.take_one_of("adopt_rewinds", &["true", "false"])? == Some("true");
         // Every connection must reach the primary, so `any` is stricter here than in libpq.
         parameters.take_one_of("target_session_attrs", &["any", "read-write", "primary"])?;
         parameters.take_one_of("gssencmode", &["disable", "prefer"])?;
@@ -168,7 +174,16 @@ impl Settings {
         let keepalive_idle = common.get_keepalives_idle().min(KEEPALIVE_IDLE);
         common.tcp_user_timeout(user_timeout).keepalives_idle(keepalive_idle);
         let connect_timeout = common.get_connect_timeout().copied().unwrap_or(CONNECT_TIMEOUT);
-        Ok(Settings { servers, common, connect_timeout, tls, trust_storage, password, password_file })
+        Ok(Settings {
+            servers,
+            common,
+            connect_timeout,
+            tls,
+            trust_storage,
+            adopt_rewinds,
+            password,
+            password_file,
+        })
     }
 
     /// Returns the password for a server. The password file is read at each call, so that a rotation needs no restart.
@@ -314,6 +329,7 @@ mod tests {
         }
         assert_eq!(parse("postgres://db?ssl=true", &[]).unwrap().tls.mode, Some("require"));
         assert!(parse("postgres://db?trust_storage=true", &[]).unwrap().trust_storage);
+        assert!(parse("postgres://db?adopt_rewinds=true", &[]).unwrap().adopt_rewinds);
     }
 
     #[test]

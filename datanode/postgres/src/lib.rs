@@ -33,12 +33,13 @@
 //!
 //! Each transaction begins by locking its region's row in `metasrv.regions` and checking the owner. A new owner updates that row, and
 //! terminates any connection that holds the lock for too long. Each commit also advances the region's row in `metasrv.serials`, by which
-//! a node notices that the database has lost commits.
+//! a node notices that the database has lost commits. `metasrv.home` tells the database from its copies.
 
 mod config;
 mod connect;
 mod epochs;
 mod error;
+mod home;
 mod pool;
 mod schema;
 mod sql;

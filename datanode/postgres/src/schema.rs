@@ -17,7 +17,7 @@ use crate::sql::{bytea, column};
 const MIGRATIONS: [&str; 2] = [include_str!("schema/1.sql"), include_str!("schema/2.sql")];
 
 /// The same for `metasrv.additions.version`. Older nodes ignore the additions, so a database may have a higher version.
-const ADDITIONS: [&str; 1] = [include_str!("schema/additions-1.sql")];
+const ADDITIONS: [&str; 2] = [include_str!("schema/additions-1.sql"), include_str!("schema/additions-2.sql")];
 
 /// Takes the place of the first script's `CREATE SCHEMA IF NOT EXISTS`, which needs the right to create schemas even if an
 /// administrator has created this one.
@@ -53,17 +53,16 @@ pub(crate) struct Setup {
 }
 
 impl Setup {
-    /// Prepares the database, and returns its storage id.
-    pub async fn run(&self) -> Result<String> {
+    /// Prepares the database.
+    pub async fn run(&self) -> Result<()> {
         // The script may change the settings of its session, so the connection serves nothing else.
         let (pool, deadline) = (Pool::new(&self.connector, 1)?, Instant::now() + SETUP_TIMEOUT);
         let prepare = async {
-            let id = migrate(&pool).await?;
+            migrate(&pool).await?;
             pool.run(&format!("SELECT metasrv.check_settings({})", self.options.trust_storage)).await?;
             let ran = run_script(&pool, &self.script, deadline).await;
             ran.map_err(|error| in_step("the service's schema script failed", error))?;
-            refuse_unlogged_tables(&pool, self.options.allow_unlogged_tables).await?;
-            Ok(id)
+            refuse_unlogged_tables(&pool, self.options.allow_unlogged_tables).await
         };
         let late =
             |_| Error::Retry(format!("PostgreSQL did not prepare the schema within {SETUP_TIMEOUT:?}"));
@@ -75,21 +74,21 @@ fn has_table(name: &str) -> String {
     format!("EXISTS (SELECT FROM pg_tables WHERE schemaname = 'metasrv' AND tablename = '{name}')")
 }
 
-/// Brings the schema `metasrv` up to date, and returns the storage id.
-async fn migrate(pool: &Pool) -> Result<String> {
+/// Brings the schema `metasrv` up to date.
+async fn migrate(pool: &Pool) -> Result<()> {
     let sql = format!("SELECT current_setting('server_version_num'), {}", has_table("storage"));
     let server = first(pool.run(&sql).await?)?;
     if column::<u32>(&server, 0)? < MIN_SERVER_VERSION {
         return Err(Error::failed("this PostgreSQL server is too old; use version 13 or newer"));
     }
-    let version = if column::<char>(&server, 1)? == 't' { read_storage(pool).await?.1 } else { 0 };
+    let version = if column::<char>(&server, 1)? == 't' { read_version(pool).await? } else { 0 };
     apply(pool, "storage", &MIGRATIONS, version).await?;
     let version = match pool.run(&format!("SELECT WHERE {}", has_table("additions"))).await?.is_empty() {
         true => 0,
         false => column(&first(pool.run("SELECT version FROM metasrv.additions").await?)?, 0)?,
     };
     apply(pool, "additions", &ADDITIONS, version).await?;
-    Ok(read_storage(pool).await?.0)
+    read_version(pool).await.map(drop)
 }
 
 /// Runs the scripts above `version`, which is stored in `table`. A current schema is left alone, so the role needs no right to create
@@ -158,15 +157,15 @@ async fn run_script(pool: &Pool, script: &str, deadline: Instant) -> Result<()> 
     Ok(())
 }
 
-async fn read_storage(pool: &Pool) -> Result<(String, usize)> {
-    let row = first(pool.run("SELECT id, version FROM metasrv.storage").await?)?;
-    let (version, supported): (usize, usize) = (column(&row, 1)?, MIGRATIONS.len());
+async fn read_version(pool: &Pool) -> Result<usize> {
+    let row = first(pool.run("SELECT version FROM metasrv.storage").await?)?;
+    let (version, supported): (usize, usize) = (column(&row, 0)?, MIGRATIONS.len());
     if version > supported {
         return Err(Error::Failed(format!(
             "the schema metasrv has version {version}, and this program supports {supported}; upgrade datanode-postgres"
         )));
     }
-    Ok((column(&row, 0)?, version))
+    Ok(version)
 }
 
 async fn refuse_unlogged_tables(pool: &Pool, allows_user_tables: bool) -> Result<()> {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use datanode::shard::{ChangeLog, Claim, Error, KeyRange, KeyspaceKind, PoolStatus, Result, Serials, Store};
-use datanode::{Catalog, Epoch, Recovery, RegionError, RegionId, StorageCheck, StoredRegion};
+use datanode::{Catalog, Epoch, Recovery, RegionError, RegionId, StorageCheck, StorageOrigin, StoredRegion};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::SimpleQueryRow;
@@ -20,6 +20,7 @@ use crate::config::{Options, RESERVED_CONNECTIONS, Settings};
 use crate::connect::Connector;
 use crate::epochs::EpochReader;
 use crate::error::statement_error;
+use crate::home::Home;
 use crate::pool::{Lease, Pool};
 use crate::schema::Setup;
 use crate::sql::{bytea, column, from_hex, serial, text};
@@ -36,12 +37,15 @@ const BEGIN_LOCK_WAIT: Duration = Duration::from_secs(1);
 /// Time limit for the statement that terminates a lock's holder. It is repeated while the lock is held.
 const EVICT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Time limit for finding the identity of the database, including the wait for running nodes.
+const HOME_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// A pool of connections to one database. Clones share the pool.
 #[derive(Clone)]
 pub struct Postgres(Arc<Inner>);
 
 struct Inner {
-    id: String,
+    home: Home,
     setup: Setup,
     /// Whether `setup` must run again, after a restore. The task that runs it holds the lock.
     needs_setup: Arc<Mutex<bool>>,
@@ -60,7 +64,7 @@ struct Inner {
 
 impl std::fmt::Debug for Postgres {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Postgres").field(&self.0.id).finish()
+        f.debug_tuple("Postgres").field(&self.0.home.id).finish()
     }
 }
 
@@ -91,12 +95,18 @@ impl Postgres {
         let log = LogLimits::new(&options, size - RESERVED_CONNECTIONS)?;
         let settings = Settings::parse(database, |name| std::env::var(name).ok())?;
         options.trust_storage |= settings.trust_storage;
+        options.adopt_rewinds |= settings.adopt_rewinds;
+        let servers = settings.servers.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         let statements = Arc::new(Statements::new(&options));
         let connector = Arc::new(Connector::new(settings)?);
         let setup = Setup { connector: Arc::clone(&connector), script: schema.to_owned(), options };
-        let (id, monitor) = (setup.run().await?, Pool::new(&connector, 1)?);
+        setup.run().await?;
+        let monitor = Pool::new(&connector, 1)?;
+        let late =
+            |_| Error::Retry(format!("PostgreSQL did not record its identity within {HOME_TIMEOUT:?}"));
+        let home = timeout(HOME_TIMEOUT, Home::find(&monitor, &servers)).await.map_err(late)??;
         Ok(Postgres(Arc::new(Inner {
-            id,
+            home,
             setup,
             needs_setup: Arc::default(),
             transactions: Pool::new(&connector, size - RESERVED_CONNECTIONS)?,
@@ -114,7 +124,7 @@ impl Postgres {
     fn storage_arguments(&self, installation: u64) -> String {
         format!(
             "{}, '{}', {}",
-            text(&self.0.id),
+            text(&self.0.home.id),
             installation.cast_signed(),
             self.0.setup.options.trust_storage
         )
@@ -244,7 +254,15 @@ impl Store for Postgres {
     type Tx = Tx;
 
     fn id(&self) -> String {
-        self.0.id.clone()
+        self.0.home.id.clone()
+    }
+
+    fn origin(&self) -> Option<&StorageOrigin> {
+        Some(&self.0.home.origin)
+    }
+
+    fn instance(&self) -> Option<&str> {
+        Some(&self.0.home.instance)
     }
 
     async fn raise(&self, claim: Claim) -> Result<()> {
@@ -272,18 +290,19 @@ impl Store for Postgres {
     async fn probe(&self, installation: u64) -> Result<()> {
         let storage = self.storage_arguments(installation);
         let sql = format!(
-            "SELECT metasrv.check_storage({storage}); SELECT WHERE to_regclass('metasrv.additions') IS NULL"
+            "SELECT metasrv.check_storage({storage}); SELECT WHERE to_regclass('metasrv.home') IS NULL"
         );
         let lacks_additions = self.0.monitor.run(&sql).await?.len() > 1;
         let mut needs_setup = Arc::clone(&self.0.needs_setup).lock_owned().await;
         *needs_setup |= lacks_additions;
         if !*needs_setup {
-            return Ok(());
+            drop(needs_setup);
+            return self.0.monitor.run(&self.0.home.follow_statement()).await.map(drop);
         }
         tracing::warn!("the database was restored from before an upgrade; creating the missing objects");
         // The service's script may take longer than the caller waits for a probe.
         let store = self.clone();
-        let task = tokio::spawn(async move { store.0.setup.run().await.map(|_| *needs_setup = false) });
+        let task = tokio::spawn(async move { store.0.setup.run().await.map(|()| *needs_setup = false) });
         task.await.map_err(|error| Error::Retry(error.to_string()))?
     }
 
@@ -347,12 +366,13 @@ impl StorageCheck for Postgres {
         // A server process that hangs in its commit outlives its connection. Its advisory lock keeps later checks from hanging too,
         // which would use up the server's connections. They fail at once instead, so that process is not cancelled.
         let sql = format!(
-            "SELECT metasrv.check_storage({}); SELECT 1 FROM metasrv.storage WHERE pg_try_advisory_xact_lock('{}'::bigint) FOR KEY SHARE",
+            "SELECT metasrv.check_storage({}); {}; SELECT 1 FROM metasrv.storage WHERE pg_try_advisory_xact_lock('{}'::bigint) FOR KEY SHARE",
             self.storage_arguments(0),
+            self.0.home.follow_statement(),
             self.0.check_lock
         );
         match self.0.reserve.get().await?.without_cancel().run(&sql).await?.as_slice() {
-            [_settings, _locked] => Ok(()),
+            [_settings, _home, _locked] => Ok(()),
             _ => Err(RegionError::new(
                 "PostgreSQL has not finished the commit of an earlier check. Check its disk and its synchronous standbys",
             )),
@@ -363,31 +383,39 @@ impl StorageCheck for Postgres {
 #[async_trait]
 impl Recovery for Postgres {
     async fn stored_regions(&self, after: RegionId, limit: usize) -> Result<Vec<StoredRegion>, RegionError> {
-        let sql = format!(
-            "SELECT page.id, page.epoch, ranges.epoch, keyspace_id, hashed, encode(start_place, 'hex'), encode(end_place, 'hex')
-             FROM (SELECT id, epoch FROM metasrv.regions WHERE id > {} ORDER BY id LIMIT {}) page
-             LEFT JOIN metasrv.ranges ON region = page.id ORDER BY page.id, ranges.epoch",
-            after.0,
-            limit.min(1 << 31),
-        );
-        let mut regions: Vec<StoredRegion> = Vec::new();
-        for row in self.0.reserve.run(&sql).await? {
-            let id = RegionId(column(&row, 0)?);
-            let mut region = match regions.pop_if(|last| last.region == id) {
-                Some(region) => region,
-                None => StoredRegion::new(id, Epoch(column(&row, 1)?)),
-            };
-            if row.get(2).is_some() {
-                let range = KeyRange {
-                    keyspace_id: column::<i64>(&row, 3)?.cast_unsigned(),
-                    hashed: column::<char>(&row, 4)? == 't',
-                    start: from_hex(&column::<String>(&row, 5)?),
-                    end: from_hex(&column::<String>(&row, 6)?),
-                };
-                region.ranges.push((Epoch(column(&row, 2)?), range));
-            }
-            regions.push(region);
-        }
-        Ok(regions)
+        let page = format!("id > {} ORDER BY id LIMIT {}", after.0, limit.min(1 << 31));
+        Ok(list_regions(&self.0.reserve, &page).await?)
     }
+
+    async fn stored_region(&self, region: RegionId) -> Result<Option<StoredRegion>, RegionError> {
+        Ok(list_regions(&self.0.monitor, &format!("id = {}", region.0.cast_signed())).await?.pop())
+    }
+}
+
+/// Returns the regions that a `WHERE` clause selects, with their ranges.
+async fn list_regions(pool: &Pool, selection: &str) -> Result<Vec<StoredRegion>> {
+    let sql = format!(
+            "SELECT page.id, page.epoch, ranges.epoch, keyspace_id, hashed, encode(start_place, 'hex'), encode(end_place, 'hex')
+         FROM (SELECT id, epoch FROM metasrv.regions WHERE {selection}) page
+         LEFT JOIN metasrv.ranges ON region = page.id ORDER BY page.id, ranges.epoch"
+        );
+    let mut regions: Vec<StoredRegion> = Vec::new();
+    for row in pool.run(&sql).await? {
+        let id = RegionId(column(&row, 0)?);
+        let mut region = match regions.pop_if(|last| last.region == id) {
+            Some(region) => region,
+            None => StoredRegion::new(id, Epoch(column(&row, 1)?)),
+        };
+        if row.get(2).is_some() {
+            let range = KeyRange {
+                keyspace_id: column::<i64>(&row, 3)?.cast_unsigned(),
+                hashed: column::<char>(&row, 4)? == 't',
+                start: from_hex(&column::<String>(&row, 5)?),
+                end: from_hex(&column::<String>(&row, 6)?),
+            };
+            region.ranges.push((Epoch(column(&row, 2)?), range));
+        }
+        regions.push(region);
+    }
+    Ok(regions)
 }

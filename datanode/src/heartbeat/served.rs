@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use metasrv_core::id::RegionId;
 use metasrv_core::served::Served;
-use metasrv_proto::admin::ServedRegion;
+use metasrv_proto::admin::{GivenUpRegion, ServedRegion};
 
 use crate::region_server::RegionServer;
 
@@ -38,9 +38,11 @@ impl ServedReports {
         current.iter().any(|(region, state)| reported.states.get(region) != Some(state))
     }
 
-    /// Returns the changes for one heartbeat, and counts them as reported. New epochs go first.
-    pub(crate) fn take(&self, server: &dyn RegionServer) -> Vec<ServedRegion> {
-        self.reported().changes(&current(server))
+    /// Returns the changes for one heartbeat, and counts them as reported. The regions that it lists as `given_up` go
+    /// first, because their next open may follow at once. New epochs go next.
+    pub(crate) fn take(&self, server: &dyn RegionServer, given_up: &[GivenUpRegion]) -> Vec<ServedRegion> {
+        let given_up: Vec<RegionId> = given_up.iter().map(|it| RegionId(it.region_id)).collect();
+        self.reported().changes(&current(server), &given_up)
     }
 
     fn reported(&self) -> MutexGuard<'_, Reported> {
@@ -53,8 +55,11 @@ fn current(server: &dyn RegionServer) -> BTreeMap<RegionId, Served> {
 }
 
 impl Reported {
-    fn changes(&mut self, current: &BTreeMap<RegionId, Served>) -> Vec<ServedRegion> {
+    fn changes(&mut self, current: &BTreeMap<RegionId, Served>, given_up: &[RegionId]) -> Vec<ServedRegion> {
         self.states.retain(|region, state| current.get(region).is_some_and(|now| now.epoch == state.epoch));
+        let last = given_up.iter().filter_map(|region| current.get_key_value(region));
+        let mut changes: Vec<_> = last.filter(|(region, now)| self.states.get(region) != Some(now)).collect();
+        self.states.extend(changes.iter().copied());
         let in_turn = current.iter().filter(|(region, _)| **region > self.cursor);
         let in_turn = in_turn.chain(current.range(..=self.cursor));
         let moved =
@@ -62,7 +67,8 @@ impl Reported {
         let moved: Vec<_> = moved.take(MAX_POSITIONS).collect();
         self.cursor = moved.last().map_or(self.cursor, |(region, _)| **region);
         let opened = current.iter().filter(|(region, _)| !self.states.contains_key(region));
-        let changes: Vec<_> = opened.take(MAX_REGIONS - MAX_POSITIONS).chain(moved).collect();
+        changes.extend(opened.take(MAX_REGIONS - MAX_POSITIONS).chain(moved));
+        changes.truncate(MAX_REGIONS);
         self.states.extend(changes.iter().copied());
         let to_wire = |(region, state): (&RegionId, &Served)| ServedRegion {
             region_id: region.0,
@@ -88,11 +94,19 @@ mod tests {
     #[test]
     fn new_epochs_are_reported_at_once_and_busy_regions_take_turns() {
         let mut reported = Reported::default();
-        assert_eq!(reported.changes(&regions(200, 1, 0)).len(), 200);
-        assert_eq!(reported.changes(&regions(200, 1, 0)), []);
-        let rounds = (1..=4).flat_map(|position| reported.changes(&regions(200, 1, position)));
+        assert_eq!(reported.changes(&regions(200, 1, 0), &[]).len(), 200);
+        assert_eq!(reported.changes(&regions(200, 1, 0), &[]), []);
+        let rounds = (1..=4).flat_map(|position| reported.changes(&regions(200, 1, position), &[]));
         let listed: Vec<u64> = rounds.map(|it| it.region_id).collect();
         assert_eq!((listed.len(), BTreeSet::from_iter(listed).len()), (4 * MAX_POSITIONS, 200));
-        assert!(reported.changes(&regions(5_000, 2, 0)).len() <= MAX_REGIONS);
+        assert!(reported.changes(&regions(5_000, 2, 0), &[]).len() <= MAX_REGIONS);
+    }
+
+    #[test]
+    fn given_up_regions_do_not_wait_for_their_turn() {
+        let mut reported = Reported::default();
+        reported.changes(&regions(200, 1, 0), &[]);
+        let given_up: Vec<RegionId> = (1..=200).map(RegionId).collect();
+        assert_eq!(reported.changes(&regions(200, 1, 1), &given_up).len(), 200);
     }
 }

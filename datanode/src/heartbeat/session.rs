@@ -122,21 +122,26 @@ impl DatanodeSession {
         let (duration_since_epoch, (region_stats, region_set)) = report;
         let keeper = &self.shared.keeper;
         // Like statistics, the states take time for every open region.
+        let given_up_regions = keeper.given_up();
         let reports_served = match kind {
-            ReportKind::Handshake => false,
-            ReportKind::Unscheduled => keeper.len() <= BRIEF_REPORT_THRESHOLD,
+            ReportKind::Handshake => !given_up_regions.is_empty(),
+            ReportKind::Unscheduled => keeper.len() <= BRIEF_REPORT_THRESHOLD || !given_up_regions.is_empty(),
             ReportKind::Scheduled => true,
         };
-        let served = if reports_served { self.shared.served.take(&*keeper.server) } else { Vec::new() };
+        let served = if reports_served {
+            self.shared.served.take(&*keeper.server, &given_up_regions)
+        } else {
+            Vec::new()
+        };
         let extensions = lock(&self.shared.extensions).clone();
-        HeartbeatRequest {
+        let mut request = HeartbeatRequest {
             duration_since_epoch,
             region_stats,
             region_set: (handshake || self.supports_digests).then_some(region_set),
             capabilities: if handshake { self.shared.capabilities.clone() } else { Vec::new() },
             info: handshake.then(|| Box::new(self.shared.info.clone())),
             directory_lock: self.shared.directory_lock.clone().filter(|_| handshake).map(Box::new),
-            given_up_regions: self.shared.keeper.given_up(),
+            given_up_regions,
             // A handshake may go to a replica that does not lead.
             rewound_region_ids: if handshake { Vec::new() } else { self.shared.keeper.health.take_rewound() },
             write_health: self.shared.keeper.health.report(self.shared.has_storage_check).map(Box::new),
@@ -145,7 +150,9 @@ impl DatanodeSession {
             extensions,
             follower_set: self.follower_set(kind).map(Box::new),
             ..self.base_request()
-        }
+        };
+        self.shared.testimony.add_to(&mut request, &self.shared.keeper, handshake);
+        request
     }
 
     /// Builds a request that carries the reply to an instruction, and no region statistics.
@@ -233,6 +240,7 @@ impl SessionNode for DatanodeSession {
 
     fn opened(&mut self, stream: &HeartbeatStream) -> impl FnMut(HeartbeatResponse) + Send + 'static {
         self.had_stream = true;
+        self.shared.keeper.membership.join(stream.identity());
         self.shared.has_stream.store(true, Ordering::Relaxed);
         self.shared.served.reset();
         self.supports_digests = stream.understands(Capability::RegionSets);
@@ -265,6 +273,10 @@ impl SessionNode for DatanodeSession {
             tracing::trace!(sequence = response.sequence, "heartbeat response received");
             if let Some((sender, interval_ms)) = lane_interval.as_ref().zip(response.lane_interval_ms) {
                 sender.send_replace(interval_ms);
+            }
+            // The stamp is kept before the lease is applied, so that no holder lacks the stamp of its route.
+            if shared.testimony.record(&response) && response.region_lease.is_none() {
+                shared.keeper.report_now();
             }
             if let Some(interval_ms) = response.stats_interval_ms {
                 shared.keeper.set_stats_interval(interval_ms);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use metasrv_core::id::{Epoch, RegionId};
+use metasrv_core::served::Served;
 
 use super::{Claim, KeyRange, Result};
 
@@ -150,11 +151,14 @@ pub struct LogPage {
     pub head: Option<LogHead>,
     /// The requested entries, in order.
     pub entries: Vec<LogEntry>,
+    /// The region's [`stored_state`](super::Serials::stored_state), or `None` if the store has no serials. A follower
+    /// serves no state that is older than one that it has seen.
+    pub stored_state: Option<Served>,
 }
 
 impl LogPage {
     /// Creates a page.
     pub fn new(epoch: Epoch, head: Option<LogHead>, entries: Vec<LogEntry>) -> LogPage {
-        LogPage { epoch, head, entries }
+        LogPage { epoch, head, entries, stored_state: None }
     }
 }

@@ -9,6 +9,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
 use metasrv_core::id::{Epoch, RegionId};
+use metasrv_core::served::Served;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -53,6 +54,8 @@ pub(super) enum Progress {
     OtherEpoch(Epoch),
     /// The region's owner does not log its changes.
     NoLog,
+    /// The state was discarded, because the store lacks commits that this copy has seen.
+    Rewound,
     /// The copy has no state.
     Empty,
     /// The state was discarded, because the region's range has changed.
@@ -73,6 +76,8 @@ pub(super) struct RegionCopy<S: Shard> {
     loaded: RwLock<Option<Loaded<S>>>,
     load: Mutex<Option<Load<S>>>,
     renewed_at: Mutex<Option<Instant>>,
+    /// The newest state that the store has shown. It outlasts the loads, so that none brings back an older one.
+    newest: Mutex<Served>,
 }
 
 impl<S: Shard> Drop for RegionCopy<S> {
@@ -83,14 +88,16 @@ impl<S: Shard> Drop for RegionCopy<S> {
 
 impl<S: Shard> RegionCopy<S> {
     pub fn empty(region: RegionId) -> RegionCopy<S> {
-        RegionCopy { region, loaded: RwLock::new(None), load: Mutex::new(None), renewed_at: Mutex::new(None) }
+        let (loaded, load, renewed_at, newest) = Default::default();
+        RegionCopy { region, loaded, load, renewed_at, newest }
     }
 
     /// Creates the copy of a former owner. `state` must have all writes of its epoch, and no write may follow.
     pub fn from_owner(owned: &Region<S>, state: S) -> RegionCopy<S> {
         let cursor = Cursor::EndOf(owned.claim.epoch, owned.serial());
         let loaded = Loaded { state, range: owned.range.clone(), cursor, confirmed: None };
-        let copy = RegionCopy::empty(owned.claim.region);
+        let mut copy = RegionCopy::empty(owned.claim.region);
+        *copy.newest.get_mut() = owned.served();
         *copy.write() = Some(loaded);
         copy
     }
@@ -175,8 +182,16 @@ impl<S: Shard> RegionCopy<S> {
                 Some((Cursor::At(position), _)) => Some(position.index),
                 _ => None,
             };
+            let seen = *self.newest.lock().await;
             let page =
                 within(LOG_TIMEOUT, "reading the change log", log.read_log(self.region, after)).await?;
+            if let Some(stored) = page.stored_state {
+                if seen.is_missing_from(stored) {
+                    return Ok(self.discard(Progress::Rewound));
+                }
+                let mut newest = self.newest.lock().await;
+                *newest = stored.max(*newest);
+            }
             if page.epoch != epoch {
                 return Ok(Progress::OtherEpoch(page.epoch));
             }

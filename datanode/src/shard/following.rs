@@ -180,6 +180,10 @@ impl<S: Shard> Server<S> {
                     return Ok(FollowOutcome::Current);
                 }
                 Progress::OtherEpoch(newest) => return Ok(FollowOutcome::OtherEpoch(newest)),
+                // An owner that may continue renews the serial, which ends this.
+                Progress::Rewound => {
+                    return Ok(FollowOutcome::Unavailable("the store has lost commits".to_owned()));
+                }
                 Progress::NoLog => {
                     return Err(Error::failed(
                         "the region's owner does not log its changes. Upgrade that datanode to a version \

@@ -417,6 +417,10 @@ async fn probe_store<S: Shard>(shared: Weak<Shared<S>>, interval: Duration) {
             continue;
         };
         failures = failures.saturating_add(1);
+        if failures == 1 {
+            // The store may come back without its last commits, and this process may not live to notice that.
+            shared.keeper.report_now();
+        }
         if failures <= MAX_FAILED_PROBES {
             tracing::warn!(%error, failures, "the store failed a probe");
         }

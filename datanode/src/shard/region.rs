@@ -10,8 +10,8 @@ use super::blocking::free_state;
 use super::metrics::ReloadCause;
 use super::queue::WriteQueue;
 use super::{Claim, Error, KeyRange, Result, Serial, Shard};
-use crate::RegionStat;
 use crate::lease::write_guard::WriteTicket;
+use crate::{RegionStat, Served};
 
 /// A region that this node has opened for writing. Each epoch gets a new instance, so a state carries over
 /// only through the change log.
@@ -130,6 +130,11 @@ impl<S: Shard> Region<S> {
 
     pub fn serial(&self) -> u64 {
         self.serial.load(Ordering::Acquire)
+    }
+
+    /// Returns the state that the store must have from now on.
+    pub fn served(&self) -> Served {
+        Served::new(self.claim.epoch, self.serial())
     }
 
     /// Records the serial of a successful commit, and returns the previous one. The caller must hold `write_lock`.

@@ -1,4 +1,5 @@
-//! Keeps an owner's state equal to the store: detects that it is not, and loads it again.
+//! Keeps an owner's state equal to the store: detects that it is not, and loads it again. A region whose
+//! commits the store has lost is given up instead, and its next open holds it.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -55,19 +56,26 @@ impl<S: Shard> Shared<S> {
         let (server, claim, range) = (&self.server, region.claim, &region.range);
         let mut serial = 0;
         if server.store.serials().is_some() {
+            let (limit, required) = (server.options.commit_timeout, [(claim.region, region.served())]);
+            if !server.adopts_rewinds()
+                && let Some(finding) = server.find_rewind(&required, limit).await?
+            {
+                return Err(Error::Failed(format!(
+                    "{finding}. Put the newer one back, or run `metactl recover`"
+                )));
+            }
             // A rewind may have taken back the epoch, the range or the log. Claiming them again is idempotent.
-            let limit = server.options.commit_timeout;
             server.acquire(claim, Some(range), None, limit).await?;
             let previous;
-            (serial, previous) = server.renew_serial(claim, range, limit).await?;
+            (serial, previous) = server.renew_serial(claim, range, &required, limit).await?;
             if previous.number < region.replace_serial(serial) {
-                tracing::error!(region = %claim.region, "the store has lost commits; reloading the region");
                 region.set_reload_cause(ReloadCause::Rewind);
             }
         }
         match region.take_reload_cause() {
-            Some(cause @ ReloadCause::Rewind) => {
-                self.keeper.health.note_rewind(claim.region);
+            // Without that option, the newer store has come back before this reload.
+            Some(cause @ ReloadCause::Rewind) if server.adopts_rewinds() => {
+                server.note_adoption(claim.region);
                 server.metrics.count_reload(cause);
             }
             Some(cause) => server.metrics.count_reload(cause),

@@ -1,7 +1,8 @@
 //! [`Serials`]: the optional part of a [`Store`](super::Store) that detects lost commits and manual repairs.
 
 use async_trait::async_trait;
-use metasrv_core::id::Epoch;
+use metasrv_core::id::{Epoch, RegionId};
+use metasrv_core::served::Served;
 
 use super::{Claim, KeyRange, Result};
 
@@ -9,7 +10,8 @@ use super::{Claim, KeyRange, Result};
 ///
 /// The owner sends a higher number with each commit, and never uses a number twice. A store that has a lower
 /// number than the owner's last commit has been *rewound*, by a restore or a failover to a lagging replica.
-/// The owner then claims the region again and reloads it. `fencing::test_store` checks an implementation.
+/// The region then stays closed until the newer store is back, or an operator runs `metactl recover`.
+/// `fencing::test_store` checks an implementation.
 ///
 /// A serial belongs to one claim. A store reports [`Serial::NONE`] for a claim that has none.
 #[async_trait]
@@ -33,6 +35,23 @@ pub trait Serials<Tx>: Send + Sync {
         number: u64,
     ) -> Result<Serial>;
 
+    /// Does the work of [`renew_serial`](Serials::renew_serial), unless the [`stored_state`](Serials::stored_state) of
+    /// a region is below its state in `required`. The caller has compared them before, so the default suffices for a
+    /// store that cannot fail over between two calls.
+    ///
+    /// # Errors
+    /// [`Error::Retry`](super::Error::Retry) if a state is missing. Otherwise as for `renew_serial`.
+    async fn renew_serial_above(
+        &self,
+        _required: &[(RegionId, Served)],
+        claim: Claim,
+        keyspace: &str,
+        range: &KeyRange,
+        number: u64,
+    ) -> Result<Serial> {
+        self.renew_serial(claim, keyspace, range, number).await
+    }
+
     /// Returns the serial that the claim had when `tx` began.
     fn serial_at_begin(&self, tx: &Tx) -> Serial;
 
@@ -54,13 +73,17 @@ pub trait Serials<Tx>: Send + Sync {
     /// The store is unavailable. A replica that may lag counts as unavailable.
     async fn newest_serial(&self, claim: Claim) -> Result<(Epoch, Serial)>;
 
-    /// Returns the epoch and the last serial of the claim that had the region's serial before `claim` renewed it. The
-    /// number is `None` if the store does not know it. An open uses this to report a rewind that no owner has noticed.
+    /// Returns the epoch and the last number of the last claim that has renewed the region's serial, also if that
+    /// serial is stale or was displaced. Both are 0 if there is none.
     ///
     /// # Errors
-    /// The store is unavailable.
-    async fn previous_serial(&self, claim: Claim) -> Result<(Epoch, Option<u64>)> {
-        Ok((claim.epoch, None))
+    /// The store is unavailable. A replica that may lag counts as unavailable.
+    async fn stored_state(&self, region: RegionId) -> Result<Served>;
+
+    /// Returns whether a rewound region continues at once from the store's rows, without the acknowledged writes
+    /// that they lack. The default is `false`.
+    fn adopts_rewinds(&self) -> bool {
+        false
     }
 }
 

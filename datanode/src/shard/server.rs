@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use metasrv_core::id::{Epoch, RegionId};
+use metasrv_core::served::SERVER_INSTANCE_PREFIX;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -16,6 +17,7 @@ use super::following::Copies;
 use super::kind::check_range;
 use super::metrics::{Metrics, Operation};
 use super::region::Region;
+use super::rewinds::required_by;
 use super::{Claim, Error, KeyRange, KeyspaceKind, NodeOptions, Result, Serial, Serials, Shard, Store};
 use crate::{
     Abilities, Following, OpenAs, OpenOptions, OpenRequest, Position, Progress, RegionAliveKeeper,
@@ -42,6 +44,7 @@ pub(crate) struct Server<S: Shard> {
     pub(super) copies: Copies<S>,
     pub(super) metrics: Arc<Metrics>,
     process: u64,
+    instance: Option<String>,
     /// The last serial that any region of this process has used.
     last_serial: AtomicU64,
     /// Limits the concurrent loads of owned regions.
@@ -54,6 +57,7 @@ impl<S: Shard> Server<S> {
         let process = rand::random_range(1..1 << 63);
         let max_loads = store.max_concurrent_loads().unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS);
         Server {
+            instance: store.instance().map(|instance| format!("{SERVER_INSTANCE_PREFIX}{instance}")),
             store: Arc::new(store),
             options,
             installation: AtomicU64::new(0),
@@ -111,16 +115,19 @@ impl<S: Shard> Server<S> {
     }
 
     /// Commits a new serial, which proves that everything that a load then reads is durable. Returns the new
-    /// serial, which is 0 if the store has none, and the previous one.
+    /// serial, which is 0 if the store has none, and the previous one. A new serial would hide a rewind, so the
+    /// store must have the `required` states.
     pub(super) async fn renew_serial(
         &self,
         claim: Claim,
         range: &KeyRange,
+        required: &[(RegionId, Served)],
         limit: Duration,
     ) -> Result<(u64, Serial)> {
         let Some(serials) = self.store.serials() else { return Ok((0, Serial::NONE)) };
         let serial = self.next_serial();
-        let renew = serials.renew_serial(claim, S::KEYSPACE, range, serial);
+        let required = if serials.adopts_rewinds() { &[] } else { required };
+        let renew = serials.renew_serial_above(required, claim, S::KEYSPACE, range, serial);
         Ok((serial, within(limit, "renewing the serial in the store", renew).await?))
     }
 
@@ -186,24 +193,6 @@ impl<S: Shard> Server<S> {
         }
     }
 
-    /// Reports a rewind if the store lacks the state that the previous owner has served. A rewind is a routine result of
-    /// a database's failover, so the region opens anyway.
-    async fn report_rewind(&self, claim: Claim, served: Option<Served>) {
-        let served = served.filter(|served| served.epoch < claim.epoch);
-        let Some((serials, served)) = self.store.serials().zip(served) else { return };
-        let previous =
-            within(PROBE_TIMEOUT, "reading the previous serial", serials.previous_serial(claim)).await;
-        let Ok((epoch, number)) = previous else { return };
-        if served.is_missing_from(Served::new(epoch, number.unwrap_or(u64::MAX))) {
-            tracing::error!(region = %claim.region, "the store has lost commits since the region was last open");
-            self.keeper
-                .get()
-                .and_then(Weak::upgrade)
-                .iter()
-                .for_each(|keeper| keeper.health.note_rewind(claim.region));
-        }
-    }
-
     pub(super) fn remove(&self, id: RegionId) -> Option<Arc<Region<S>>> {
         let removed = self.regions.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
         removed.inspect(|region| region.close())
@@ -249,23 +238,27 @@ impl<S: Shard> RegionServer for Server<S> {
         self.remove(request.region);
         let copy = self.copies.remove(request.region);
         let claim = self.claim(request.installation, request.region, request.epoch);
+        let required = required_by(request);
+        let rewind = Box::pin(self.find_rewind(&required, CLAIM_TIMEOUT)).await?;
+        if let Some(finding) = rewind.as_ref().filter(|_| !self.adopts_rewinds()) {
+            return Err(RegionError::behind(finding));
+        }
         Box::pin(self.acquire(claim, range, Some(request), CLAIM_TIMEOUT)).await?;
         // An open without a range only fences a region that was dropped or merged.
         let Some(range) = range else { return Ok(()) };
-        let (serial, _) = self.renew_serial(claim, range, CLAIM_TIMEOUT).await?;
+        let (serial, _) = self.renew_serial(claim, range, &required, CLAIM_TIMEOUT).await?;
+        if rewind.is_some() {
+            self.note_adoption(request.region);
+        }
         let region = Region::new(claim, range.clone(), serial, self.options.max_queued_writes);
-        let load = async {
-            let promoted = match copy {
-                Some(copy) => Box::pin(self.promote(&copy, claim, range, serial)).await,
-                None => None,
-            };
-            match promoted {
-                Some(state) => Ok(Some(state)),
-                None => self.load(claim, range, serial).await,
-            }
+        let promoted = match copy {
+            Some(copy) => Box::pin(self.promote(&copy, claim, range, serial)).await,
+            None => None,
         };
-        let (state, ()) = tokio::join!(Box::pin(load), Box::pin(self.report_rewind(claim, request.served)));
-        let state = state?;
+        let state = match promoted {
+            Some(state) => Some(state),
+            None => Box::pin(self.load(claim, range, serial)).await?,
+        };
         // A region without a state is reloaded by its next request, or by `verify_regions`.
         if let Some(state) = state {
             region.set_state(state);
@@ -291,8 +284,8 @@ impl<S: Shard> RegionServer for Server<S> {
 
     async fn set_role(&self, _: RegionId, _: Epoch, _: RegionRole) {}
 
-    async fn flush(&self, _: RegionId) -> Result<(), RegionError> {
-        Ok(())
+    async fn flush(&self, region: RegionId) -> Result<(), RegionError> {
+        self.check_hand_over(region).await
     }
 
     fn stats(&self) -> Vec<RegionStat> {
@@ -308,7 +301,9 @@ impl<S: Shard> RegionServer for Server<S> {
         let following = self.log().map(|_| self as &dyn Following);
         let progress = self.store.serials().map(|_| self as &dyn Progress);
         let (recovery, catalog) = (self.store.recovery(), self.store.catalog());
-        Abilities { recovery, catalog, progress, storage_check, following, ..Abilities::default() }
+        let (storage_origin, storage_instance) = (self.store.origin(), self.instance.as_deref());
+        let identity = Abilities { storage_origin, storage_instance, ..Abilities::default() };
+        Abilities { recovery, catalog, progress, storage_check, following, ..identity }
     }
 
     fn takes_ranges(&self) -> bool {
@@ -329,9 +324,7 @@ impl<S: Shard> RegionServer for Server<S> {
 
 impl<S: Shard> Progress for Server<S> {
     fn served(&self) -> Vec<(RegionId, Served)> {
-        let served =
-            |region: &Arc<Region<S>>| (region.claim.region, Served::new(region.claim.epoch, region.serial()));
-        self.regions().iter().map(served).collect()
+        self.regions().iter().map(|region| (region.claim.region, region.served())).collect()
     }
 }
 

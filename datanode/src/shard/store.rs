@@ -5,7 +5,7 @@ use metasrv_proto::admin::KeyRange;
 
 use super::error::Result;
 use super::{ChangeLog, KeyspaceKind, Serials};
-use crate::{Catalog, Recovery, StorageCheck};
+use crate::{Catalog, Recovery, StorageCheck, StorageOrigin};
 
 /// A process's claim to be the only writer of a region.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -57,6 +57,19 @@ pub trait Store: Send + Sync + 'static {
 
     /// Returns an id that is equal on all nodes that see the same data: 1 to 256 bytes of printable ASCII.
     fn id(&self) -> String;
+
+    /// Returns where the store is, and which store it was copied from. A copy must have an [`id`](Store::id) of its
+    /// own, if it can tell that it is one.
+    fn origin(&self) -> Option<&StorageOrigin> {
+        None
+    }
+
+    /// Returns up to 200 bytes that tell this server from replicas that were promoted beside it. All nodes that use
+    /// one server must return the same, also after they have followed a failover. metasrv moves no region between
+    /// nodes with different instances while both pass their [checks](Store::storage_check).
+    fn instance(&self) -> Option<&str> {
+        None
+    }
 
     /// Durably makes `claim` the owner of its region, and creates the region if it is new. Afterwards no
     /// transaction of an older claim may commit. The call must finish even if an older owner is paused inside

@@ -11,6 +11,7 @@ mod lifecycle;
 mod memory;
 mod outages;
 mod overload;
+mod rewinds;
 #[cfg(feature = "http")]
 mod streams;
 

@@ -8,6 +8,7 @@ use metasrv_core::incarnation::{AdmissionStatus, Holder, Holds};
 use metasrv_core::node_regions::{self, NodeRegions};
 use metasrv_core::opening::Openings;
 use metasrv_core::procedure::instruction::{HeldAs, OpenRegion, RegionLeader};
+use metasrv_core::served::Served;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::instruction::Action;
 use metasrv_proto::admin::{
@@ -144,6 +145,10 @@ impl Leader {
             node.stream = Some(stream.clone());
             node.addr = request.peer.clone().unwrap_or_default().addr;
             node.storage = request.storage.as_deref().cloned().unwrap_or_default();
+            // Datanodes that report no storage id share one, as with `metasrv serve --unnamed-storage unnamed`.
+            if node.storage.id.is_empty() {
+                "unnamed".clone_into(&mut node.storage.id);
+            }
             node.keyspaces = request.info.as_ref().map(|info| info.keyspaces.clone()).unwrap_or_default();
             node.takes_ranges = request.capabilities.contains(&Capability::KeyRanges.into());
         }
@@ -178,6 +183,13 @@ impl Leader {
             }
         };
         node.reported_at = (!response.list_regions).then_some(self.now);
+        for report in &request.served {
+            let (region, state) =
+                (RegionId(report.region_id), Served::new(Epoch(report.epoch), report.position));
+            if self.regions.get(&region).is_some_and(|it| (it.led.node, it.led.epoch) == (id, state.epoch)) {
+                self.served.insert(region, state);
+            }
+        }
         let given_up = request.given_up_regions.iter();
         node.given_up = given_up
             .map(|it| Tenure { incarnation: process, region: RegionId(it.region_id), epoch: Epoch(it.epoch) })
@@ -274,7 +286,14 @@ impl Leader {
     /// Returns the description of a region for use in an instruction.
     pub fn target(&self, id: RegionId, epoch: Epoch) -> RegionTarget {
         let region = self.regions.get(&id).filter(|region| region.led.epoch == epoch);
+        let served = |id: RegionId| {
+            self.served
+                .get(&id)
+                .map(|it| metasrv_proto::admin::Served { epoch: it.epoch.0, position: it.position })
+        };
         RegionTarget {
+            served: region.and(served(id)),
+            source_served: region.and_then(|region| served(RegionId(region.takes_over.as_ref()?.region_id))),
             region_id: id.0,
             epoch: epoch.0,
             range: region.and_then(|region| region.range.clone()),

@@ -18,6 +18,7 @@ use tokio::sync::watch;
 
 use super::heartbeat::{Lease, Link, Node};
 use super::migration::TestMigration;
+use crate::Served;
 
 /// Interval between two iterations of the leader's control loop.
 pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(20);
@@ -51,6 +52,8 @@ pub(super) struct Leader {
     pub last_error: Option<String>,
     /// Revision of the routing table, incremented by each route change.
     pub revision: watch::Sender<u64>,
+    /// The newest state that each region has served.
+    pub served: BTreeMap<RegionId, Served>,
     links: BTreeMap<NodeId, Link>,
     last_region: u64,
     last_id: u64,
@@ -71,6 +74,7 @@ impl Leader {
             migrated: BTreeMap::new(),
             last_error: None,
             revision: watch::channel(1).0,
+            served: BTreeMap::new(),
             links: BTreeMap::new(),
             last_region: 0,
             last_id: 0,
@@ -294,6 +298,17 @@ impl Leader {
         self.last_region += 1;
         self.commit(RegionId(self.last_region), Some(region));
         RegionId(self.last_region)
+    }
+
+    /// Gives up all served states, and opens each region again under a higher epoch. Returns the regions.
+    pub fn recover(&mut self) -> Vec<RegionId> {
+        self.served.clear();
+        let routes: Vec<(RegionId, RegionLeader)> =
+            self.regions.iter().map(|(id, it)| (*id, it.led)).collect();
+        for (id, led) in &routes {
+            self.reroute(*id, RegionLeader { epoch: led.epoch.next(), ..*led });
+        }
+        routes.into_iter().map(|(id, _)| id).collect()
     }
 
     pub fn reroute(&mut self, id: RegionId, led: RegionLeader) {

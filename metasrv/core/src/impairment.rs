@@ -351,6 +351,11 @@ impl Vitals {
         }
     }
 
+    /// Returns whether the latest storage check failed.
+    pub fn has_failed_last_check(&self) -> bool {
+        self.checks.is_some_and(|checks| checks.failed)
+    }
+
     /// Returns whether one of the last five storage checks failed.
     pub fn has_failed_check(&self) -> bool {
         self.has_failed_check

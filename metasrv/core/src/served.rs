@@ -5,6 +5,10 @@
 
 use crate::id::Epoch;
 
+/// The beginning of a storage instance that is a database server. Unlike a disk, a server can be replaced by its
+/// replica while datanodes that still name it keep running.
+pub const SERVER_INSTANCE_PREFIX: &str = "server/";
+
 /// A durable state of a region. States are ordered by epoch, and then by position.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 #[non_exhaustive]

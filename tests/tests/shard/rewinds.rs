@@ -1,4 +1,5 @@
-//! Memory and database stay equal through failovers of PostgreSQL, restores and manual repairs.
+//! Memory and database stay equal through failovers of PostgreSQL, restores and manual repairs. Where commits are lost, the nodes
+//! adopt rewinds. `copies.rs` tests the hold.
 
 use std::time::Duration;
 
@@ -29,7 +30,9 @@ impl World {
     async fn start(mode: Standby, probes: bool) -> World {
         let (servers, metasrv) = (Replicated::start(mode, "").await, TestMetasrv::start());
         let name = Proxy::start(servers.primary.addr()).await;
-        let (nodes, region) = start_nodes(&metasrv, &url_at(name.port()), probes).await;
+        let url = url_at(name.port());
+        let (nodes, region) =
+            start_nodes(&metasrv, &if mode == Standby::Async { adopting(&url) } else { url }, probes).await;
         World { nodes, region, metasrv, name, servers }
     }
 
@@ -37,6 +40,10 @@ impl World {
         self.servers.fail_over().await;
         self.name.retarget(self.servers.primary.addr());
     }
+}
+
+fn adopting(url: &str) -> String {
+    format!("{url}?adopt_rewinds=true")
 }
 
 async fn start_nodes(metasrv: &TestMetasrv, url: &str, probes: bool) -> ([Node<Ledger>; 2], RegionId) {
@@ -208,7 +215,7 @@ async fn a_rewind_is_recorded_as_an_event() {
     let (mut servers, cluster) =
         (Replicated::start(Standby::Async, "").await, Cluster::builder().replicas(1).start().await);
     let hosts = format!("postgres://postgres@{},{}/postgres", servers.primary.addr(), servers.standby.addr());
-    let node = join(&cluster, 1, Postgres::connect(&hosts, SCHEMA).await.unwrap()).await;
+    let node = join(&cluster, 1, Postgres::connect(&adopting(&hosts), SCHEMA).await.unwrap()).await;
     assert_eq!(metactl::on(&cluster, "keyspace create accounts --range --wait").await.code, 0);
     servers.stall().await;
     retried(async || deposit(&node, "ada", "1").await).await;
@@ -226,7 +233,9 @@ async fn a_rewind_is_recorded_as_an_event() {
 async fn a_restore_from_before_the_upgrade_needs_no_restart() {
     let (database, metasrv) = (Database::start(), TestMetasrv::start());
     // The script outlasts the time limit of a probe.
-    let store = Postgres::connect(&database.url(), &format!("SELECT pg_sleep(3); {SCHEMA}")).await.unwrap();
+    let store = Postgres::connect(&adopting(&database.url()), &format!("SELECT pg_sleep(3); {SCHEMA}"))
+        .await
+        .unwrap();
     let node = metasrv.unverified_node(1, "node-1:1", store, NodeOptions::default()).await.unwrap();
     metasrv.create_keyspace("accounts", &[]).await.unwrap();
     assert_eq!(deposit(&node, "ada", "1").await, Ok(1));

@@ -84,7 +84,7 @@ async fn the_additions_keep_the_released_version_and_accept_later_ones() {
     Postgres::connect(&database.url(), "").await.unwrap();
     let versions =
         "SELECT (storage.version * 10 + additions.version)::bigint FROM metasrv.storage, metasrv.additions";
-    assert_eq!(database.number(versions).await, 21);
+    assert_eq!(database.number(versions).await, 22);
     database.execute("UPDATE metasrv.additions SET version = 9").await;
     Postgres::connect(&database.url(), "").await.unwrap();
     assert_eq!(database.number(versions).await, 29);

@@ -10,6 +10,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_postgres::SimpleQueryRow;
 
+use super::serials::parse_state;
 use super::{Postgres, claim_arguments, claimable, pool_share};
 use crate::error::statement_error;
 use crate::sql::{bytea, column, from_hex};
@@ -150,13 +151,13 @@ fn is_true(rows: &[SimpleQueryRow]) -> Result<bool> {
 /// Returns a query for one row with the region's epoch and log. It fails on a standby, which may lag.
 fn select_head(region: RegionId) -> String {
     format!(
-        "SELECT coalesce(regions.epoch, 0), keyspace_id, hashed, encode(start_place, 'hex'), encode(end_place, 'hex'),
+        "SELECT coalesce(regions.epoch, 0), keyspace_id, hashed, encode(logs.start_place, 'hex'), encode(logs.end_place, 'hex'),
              tailed_until IS NOT NULL, last_index, stamp, inherited_epoch, inherited_index, inherited_stamp, pg_backend_pid(),
-             (SELECT CASE WHEN previous_epoch = inherited_epoch THEN previous_number
-                 ELSE greatest(metasrv.signed_serial(serials, inherited_epoch, serials.owner), 0) END
-              FROM metasrv.serials WHERE serials.region = id)
+             CASE WHEN previous_epoch = inherited_epoch THEN previous_number
+                 ELSE greatest(metasrv.signed_serial(serials, inherited_epoch, serials.owner), 0) END,
+             serials.epoch, serials.number
          FROM (SELECT WHERE metasrv.require_primary()) primary_server LEFT JOIN metasrv.regions ON id = {}
-         LEFT JOIN metasrv.logs ON region = id AND logs.epoch = regions.epoch",
+         LEFT JOIN metasrv.logs ON logs.region = id AND logs.epoch = regions.epoch LEFT JOIN metasrv.serials ON serials.region = id",
         region.0.cast_signed()
     )
 }
@@ -190,7 +191,9 @@ fn parse_page(rows: &[SimpleQueryRow]) -> Result<LogPage> {
         Ok(LogEntry::new(previous, position, from_hex(&column::<String>(row, 3)?)))
     });
     let log = head.get(1).map(|_| parse_head(head)).transpose()?;
-    Ok(LogPage::new(Epoch(column(head, 0)?), log, entries.collect::<Result<_>>()?))
+    let mut page = LogPage::new(Epoch(column(head, 0)?), log, entries.collect::<Result<_>>()?);
+    page.stored_state = Some(parse_state(head, 13)?);
+    Ok(page)
 }
 
 fn parse_head(row: &SimpleQueryRow) -> Result<LogHead> {

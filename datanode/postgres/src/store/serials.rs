@@ -1,8 +1,9 @@
 //! The [`Serials`] in the table `metasrv.serials`. `schema/additions-1.sql` has its functions.
 
 use async_trait::async_trait;
-use datanode::Epoch;
 use datanode::shard::{Claim, Error, KeyRange, Result, Serial, Serials};
+use datanode::{Epoch, RegionId, Served};
+use tokio_postgres::SimpleQueryRow;
 
 use super::{Postgres, claim_arguments, claimable};
 use crate::Tx;
@@ -17,11 +18,29 @@ impl Serials<Tx> for Postgres {
         range: &KeyRange,
         number: u64,
     ) -> Result<Serial> {
+        self.renew_serial_above(&[], claim, keyspace, range, number).await
+    }
+
+    async fn renew_serial_above(
+        &self,
+        required: &[(RegionId, Served)],
+        claim: Claim,
+        keyspace: &str,
+        range: &KeyRange,
+        number: u64,
+    ) -> Result<Serial> {
+        let require = |(region, served): &(RegionId, Served)| {
+            let (region, Served { epoch, position, .. }) = (region.0.cast_signed(), served);
+            format!("SELECT metasrv.require_serial({region}, {epoch}, {position}); ")
+        };
+        let checks: String = required.iter().map(require).collect();
         let (arguments, start, end) = (claim_arguments(claim), bytea(&range.start), bytea(&range.end));
-        let sql =
-            format!("SELECT metasrv.renew_serial({arguments}, {}, {start}, {end}, {number})", text(keyspace));
+        let sql = format!(
+            "{checks}SELECT metasrv.renew_serial({arguments}, {}, {start}, {end}, {number})",
+            text(keyspace)
+        );
         let rows = self.take_regions(&sql, &claimable(claim)).await?;
-        serial(rows.first().ok_or_else(|| Error::failed("metasrv.renew_serial returned no row"))?, 0)
+        serial(rows.last().ok_or_else(|| Error::failed("metasrv.renew_serial returned no row"))?, 0)
     }
 
     fn serial_at_begin(&self, tx: &Tx) -> Serial {
@@ -47,15 +66,25 @@ impl Serials<Tx> for Postgres {
         Ok((owner.epoch, if is_claim { owner.serial } else { Serial::NONE }))
     }
 
-    async fn previous_serial(&self, claim: Claim) -> Result<(Epoch, Option<u64>)> {
-        let (region, epoch) = (claim.region.0.cast_signed(), claim.epoch.0);
+    async fn stored_state(&self, region: RegionId) -> Result<Served> {
         let sql = format!(
-            "SELECT coalesce(previous_epoch, 0), coalesce(previous_number, 0) FROM metasrv.serials
-             WHERE region = {region} AND epoch = {epoch}"
+            "SELECT epoch, number FROM (SELECT WHERE metasrv.require_primary()) primary_server
+             LEFT JOIN metasrv.serials ON region = {}",
+            region.0.cast_signed()
         );
         let rows = self.0.monitor.run(&sql).await?;
-        let Some(row) = rows.first() else { return Ok((claim.epoch, None)) };
-        // 0 stands for a serial that was stale or displaced.
-        Ok((Epoch(column(row, 0)?), Some(column(row, 1)?).filter(|number| *number > 0)))
+        rows.first().map_or(Ok(Served::default()), |row| parse_state(row, 0))
+    }
+
+    fn adopts_rewinds(&self) -> bool {
+        self.0.setup.options.adopt_rewinds
+    }
+}
+
+/// Parses an epoch, and the serial in the next column. Both are NULL for a region without a serial.
+pub(super) fn parse_state(row: &SimpleQueryRow, first_column: usize) -> Result<Served> {
+    match row.get(first_column) {
+        Some(_) => Ok(Served::new(Epoch(column(row, first_column)?), column(row, first_column + 1)?)),
+        None => Ok(Served::default()),
     }
 }

@@ -1,6 +1,7 @@
 //! A transactional store in memory with injectable faults, and a shard of counters on it.
 
 mod change_log;
+mod serials;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -9,8 +10,9 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use self::change_log::Log;
+use self::serials::StoredSerial;
 use crate::fencing::{self, Case, TestedStore};
-use crate::shard::{ChangeLog, Claim, Codec, Error, KeyRange, Result, Shard, Store};
+use crate::shard::{ChangeLog, Claim, Codec, Error, KeyRange, Result, Serial, Serials, Shard, Store};
 use crate::{Epoch, RegionError, RegionId, StorageCheck};
 
 /// `apply` panics when a counter with this key changes.
@@ -26,6 +28,7 @@ pub struct Database {
     regions: HashMap<RegionId, (Claim, u64)>,
     rows: BTreeMap<Vec<u8>, u64>,
     logs: HashMap<RegionId, Log>,
+    serials: HashMap<RegionId, StoredSerial>,
 }
 
 /// The faults and counters of one node's connection.
@@ -53,6 +56,8 @@ pub struct Memory {
     link: Arc<Mutex<Link>>,
     has_check: bool,
     has_log: bool,
+    /// Whether the store adopts rewinds, or `None` if it has no serials.
+    adopts_rewinds: Option<bool>,
 }
 
 pub struct Tx {
@@ -66,6 +71,8 @@ pub struct Tx {
     is_unlogged: bool,
     /// The change to append, or `Some(None)` for a break.
     append: Option<Option<Vec<u8>>>,
+    serial_at_begin: Serial,
+    new_serial: Option<u64>,
 }
 
 impl Memory {
@@ -75,6 +82,11 @@ impl Memory {
 
     pub fn with_log() -> Memory {
         Memory { has_log: true, ..Memory::default() }
+    }
+
+    /// Returns a store with a log and serials.
+    pub fn with_serials(adopts_rewinds: bool) -> Memory {
+        Memory { adopts_rewinds: Some(adopts_rewinds), ..Memory::with_log() }
     }
 
     /// Returns a connection that ignores the change log, as an older node would.
@@ -135,11 +147,12 @@ impl Store for Memory {
     }
 
     async fn begin(&self, claim: Claim) -> Result<Tx> {
-        let (owner, commits) = self.database()?.regions[&claim.region];
+        let stored = self.database()?.regions.get(&claim.region).copied();
+        let (owner, commits) = stored.ok_or(Error::Fenced { newest: Epoch(0) })?;
         if owner != claim {
             return Err(Error::Fenced { newest: owner.epoch });
         }
-        Ok(Tx::new(self, claim, commits))
+        Ok(Tx { serial_at_begin: self.database()?.serial(claim), ..Tx::new(self, claim, commits) })
     }
 
     async fn commit(&self, tx: Tx) -> Result<()> {
@@ -154,6 +167,7 @@ impl Store for Memory {
             return Err(Error::Retry("another transaction committed first".to_owned()));
         }
         if link.lose_commit != Some(false) {
+            tx.new_serial.map_or(Ok(()), |number| database.advance_serial(tx.claim, number))?;
             // This store has no locks, so a write that missed the start of the tailing breaks the log.
             let append = tx.append.or(tx.is_unlogged.then_some(None));
             if let Some((log, change)) = database.logs.get_mut(&tx.claim.region).zip(append) {
@@ -177,6 +191,10 @@ impl Store for Memory {
     fn change_log(&self) -> Option<&dyn ChangeLog<Tx>> {
         self.has_log.then_some(self)
     }
+
+    fn serials(&self) -> Option<&dyn Serials<Tx>> {
+        self.adopts_rewinds.is_some().then_some(self)
+    }
 }
 
 #[async_trait::async_trait]
@@ -188,8 +206,19 @@ impl StorageCheck for Memory {
 
 impl Tx {
     fn new(store: &Memory, claim: Claim, commits: u64) -> Tx {
-        let (writes, snapshot, is_unlogged, append) = Default::default();
-        Tx { store: store.clone(), claim, commits, writes, snapshot, is_unlogged, append }
+        let (writes, snapshot, is_unlogged, append, new_serial) = Default::default();
+        let serial_at_begin = Serial::NONE;
+        Tx {
+            store: store.clone(),
+            claim,
+            commits,
+            writes,
+            snapshot,
+            is_unlogged,
+            append,
+            serial_at_begin,
+            new_serial,
+        }
     }
 
     pub fn set(&self, place: &[u8], value: u64) {

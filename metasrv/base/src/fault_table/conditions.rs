@@ -115,8 +115,8 @@ kinds! {
     /// Datanodes do not report which storage holds their regions.
     StorageNotNamed = "storage_not_named" Warning
         "datanodes do not report their storage"
-        "Implement RegionServer::storage in your datanode. Without it, a region can move to a datanode that \
-         lacks its data.";
+        "Their regions cannot move. If they share their data, give the replicas --unnamed-storage, or name the storage \
+         (docs/build/custom-datanode.md#name-the-storage).";
     /// Some regions cannot fail over, because no live datanode uses the storage that holds their data.
     StorageMissing = "storage_missing" Bad
         "no live datanode has the storage of some regions"
@@ -138,7 +138,7 @@ kinds! {
         "Correct the replica's etcd credentials, or give its etcd role the permission readwrite on metasrv's \
          key prefix (docs/deploy/etcd.md#authentication).",
         Effects::root(3, WITHOUT_STORE).blocks_store().prevents_leader();
-    /// The etcd version has known bugs that affect leader election.
+    /// The etcd version has known bugs. They can delay an election, but do not affect safety.
     EtcdVersion = "etcd_version" Warning
         "etcd version has known bugs"
         "Upgrade etcd to 3.4.42, 3.5.28, 3.6.9 or a later patch release before production use.";
@@ -163,7 +163,7 @@ kinds! {
     /// copy of the storage.
     StorageCopied = "storage_copied" Warning
         "datanode runs on a copy of a storage"
-        "Mount the original storage on the datanode that has the copy, and restart that datanode. To give \
+        "Give the original storage to the datanode that has the copy, and restart that datanode. To give \
          the datanode a separate storage instead, restart it with an empty directory.";
     /// The regions of one keyspace (a named set of keys) are spread over several storages, such as different
     /// directories, buckets or databases.
@@ -231,17 +231,19 @@ kinds! {
         "automatic sharding keeps failing"
         "Fix the reported error. The leader retries the split, merge or move automatically. If one key \
          causes most of the load, spread that key's load over several keys in the application.";
-    /// After a snapshot was restored, some keys are not served, because the storage does not show which
+    /// After the metadata was restored or rolled back, some keys are not served, because the storage does not show which
     /// region has their newest values.
     RestoreHeld = "restore_held" Bad
         "keys are held after a restore"
         "Put missing files back, or start a datanode that can list the storage. Otherwise check the keys that \
          `metactl snapshot confirm --dry-run` lists, and confirm the restore. That hides newer writes if the keys \
          were split or merged after the snapshot (docs/runbook.md#give-up-data).";
-    /// A snapshot was restored, and some writes that were made after the snapshot may no longer be visible.
-    RestoreUnconfirmed = "restore_unconfirmed" Warning
-        "restore may have hidden newer writes"
-        "Check the data, then confirm the restore (docs/operate/backup.md#after-a-restore).";
+    /// The metadata was restored or rolled back, and the storage has regions that were created later. Clients cannot reach
+    /// their data.
+    RestoreUnconfirmed = "restore_unconfirmed" Bad
+        "stored regions have no route after a restore"
+        "Run `metactl recover` to bring them back. To go on without them, confirm the restore \
+         (docs/operate/backup.md#after-a-restore).";
     /// The leader is changing the routes to match the storage, and has not finished.
     RecoveryPending = "recovery_pending" Bad
         "metadata is being rebuilt from the storage"

@@ -5,10 +5,13 @@
 //! have different storages. The copy is recorded under a derived id, so regions move neither to it nor from
 //! it.
 //!
+//! The instance of a database is its server. A datanode that fails its storage checks does not prove that server alive,
+//! so it is no rival: a standby may have replaced the server.
+//!
 //! | case for a new process (first match wins) | the process is recorded |
 //! | --- | --- |
 //! | it reports no instance | under its reported id |
-//! | a copy was already detected on its instance | as that copy |
+//! | a node on its instance is recorded as a copy | as that copy |
 //! | a node with the same instance is recorded under the id | under its reported id |
 //! | its node is recorded as a copy | as that copy: a reboot changes the instance, but not the data |
 //! | a node with another instance has sent heartbeats since the process arrived | as a copy |
@@ -24,6 +27,7 @@ use std::time::Duration;
 
 use metasrv_base::conditions::Kind;
 use metasrv_core::id::{Incarnation, NodeKey};
+use metasrv_core::served::SERVER_INSTANCE_PREFIX;
 use metasrv_core::time::BootTime;
 
 use super::Registrar;
@@ -65,6 +69,10 @@ impl Registrar {
         if let Some(own) = self.nodes.get(&node).filter(|own| is_copy(own)) {
             return Some(Arc::clone(own.storage.id()));
         }
+        // A copy keeps the id from its first instance.
+        if let Some(peer) = self.nodes.iter().find(|it| it.storage.instance() == instance && is_copy(it)) {
+            return Some(Arc::clone(peer.storage.id()));
+        }
         let evidence = self.collect_copy_evidence(newcomer, now);
         let listened = self.nodes.silence_clock().elapsed(now);
         let arrived_at = self.nodes.get_mut(&node)?.storage.record_copy_check(process, listened);
@@ -84,7 +92,11 @@ impl Registrar {
         for key in self.storages.nodes(&newcomer.record.storage).iter().filter(|key| **key != newcomer.node) {
             // The heartbeats of a node whose successor waits on another instance are those of that successor.
             let is_moving = |it: &Node| it.process.has_successor() && it.storage.has_other_successor();
-            let Some(other) = self.nodes.get(key).filter(|other| !is_moving(other)) else { continue };
+            let Some(other) =
+                self.nodes.get(key).filter(|other| !is_moving(other) && !has_lost_server(other))
+            else {
+                continue;
+            };
             evidence.has_rival |= !self.nodes.is_down(&other, now);
             if let Some(heartbeats) = other.liveness.heartbeats() {
                 let heard_at = listening.elapsed(now).saturating_sub(heartbeats.silence(&listening, now));
@@ -98,7 +110,9 @@ impl Registrar {
     /// recorded under the original's id.
     pub fn check_storage_copies(&self, now: BootTime) {
         let mut live: BTreeMap<Arc<str>, BTreeMap<String, InstanceUsers>> = BTreeMap::new();
-        for entry in self.nodes.iter().filter(|entry| !entry.storage.instance().is_empty()) {
+        let mut copies = Vec::new();
+        for entry in self.nodes.iter().filter(|it| !it.storage.instance().is_empty() && !has_lost_server(it))
+        {
             let has_stream = entry.liveness.has_stream();
             let Some(process) =
                 entry.process.current().filter(|_| has_stream && self.nodes.is_alive(&entry, now))
@@ -106,17 +120,26 @@ impl Registrar {
                 continue;
             };
             if let Some(original) = original_id(entry.storage.id()) {
-                let what = format!(
-                    "the datanode has a copy of storage {original}: another live datanode reported the \
-                     same id on a different file system. No region moves between the two"
-                );
-                self.term.found().raise(Kind::StorageCopied, &entry.key().to_string(), &what, now);
+                copies.push((*entry.key(), original.to_owned(), is_on_server(&entry)));
                 continue;
             }
             let instances = live.entry(Arc::clone(entry.storage.id())).or_default();
             let sharers = instances.entry(entry.storage.instance().to_owned()).or_default();
             sharers.regions = sharers.regions.saturating_add(entry.regions.len());
             sharers.processes.push((process, *entry.key()));
+        }
+        for (node, original, is_on_server) in copies {
+            // A database cannot be mounted again. Without its original, it is a storage like any other.
+            if is_on_server && !live.contains_key(original.as_str()) {
+                self.term.found().clear(Kind::StorageCopied, &node.to_string());
+                continue;
+            }
+            let place = if is_on_server { "database server" } else { "file system" };
+            let what = format!(
+                "the datanode has a copy of storage {original}: another live datanode reported the \
+                 same id on a different {place}. No region moves between the two"
+            );
+            self.term.found().raise(Kind::StorageCopied, &node.to_string(), &what, now);
         }
         for (storage, instances) in live.into_iter().filter(|(_, instances)| instances.len() > 1) {
             // The instance with the most regions keeps the storage id. On a tie, the one with the oldest
@@ -141,6 +164,14 @@ impl Registrar {
             self.term.found().clear(Kind::StorageCopied, &node.to_string());
         }
     }
+}
+
+fn is_on_server(node: &Node) -> bool {
+    node.storage.instance().starts_with(SERVER_INSTANCE_PREFIX)
+}
+
+fn has_lost_server(node: &Node) -> bool {
+    is_on_server(node) && node.health.vitals().has_failed_last_check()
 }
 
 /// The live datanodes that share one storage instance.

@@ -56,7 +56,11 @@ impl Storage for Postgres {
         let (keyspace, _) =
             KEYSPACES[usize::from(launch.setup.has_two_keyspaces && launch.id.is_multiple_of(2))];
         // From a network namespace, the server's address is not one of loopback.
-        let url = format!("postgres://postgres@{}/postgres?sslmode=disable", launch.server);
+        let mut url = format!("postgres://postgres@{}/postgres?sslmode=disable", launch.server);
+        // No operator takes part in a run, so the nodes must continue after a failover that loses writes.
+        if launch.setup.standby == Some(Standby::Async) {
+            url.push_str("&adopt_rewinds=true");
+        }
         let arguments = [keyspace, &launch.id.to_string(), launch.addr, &launch.metasrv, &url];
         launch.start("kv-shard", arguments.map(str::to_owned).into(), &[])
     }

@@ -47,7 +47,8 @@ impl Database {
             log.map(|log| LogHead::new(log.range.clone(), log.tailed_until.map(|_| log.end), log.inherited));
         let entries = log.into_iter().flat_map(|log| &log.entries);
         let entries = entries.filter(|entry| after.is_some_and(|after| entry.position.index > after));
-        LogPage::new(epoch, head, entries.take(PAGE_ENTRIES).cloned().collect())
+        let page = LogPage::new(epoch, head, entries.take(PAGE_ENTRIES).cloned().collect());
+        LogPage { stored_state: (!self.serials.is_empty()).then(|| self.stored_state(region)), ..page }
     }
 }
 

@@ -10,10 +10,10 @@ use metasrv_core::health_verdict::CauseCode;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId};
 use metasrv_core::placement::{
     Candidate, Group, Needs, Placer, Reach, SchedulingState, admit_last_resorts, describe_exclusions,
-    is_allowed,
+    is_allowed, may_share_storage,
 };
 use metasrv_core::time::BootTime;
-use metasrv_leader::{Node, node_arguments};
+use metasrv_leader::{Node, node_arguments, original_storage};
 use metasrv_proto::admin::Cause;
 use metasrv_settings::shell::quote;
 
@@ -70,6 +70,8 @@ struct Obstacle {
     zone: String,
     /// Whether datanodes are alive, but none with the regions' storage.
     is_storage_missing: bool,
+    /// Whether another datanode may have that storage, but it or the regions' datanode has reported no id.
+    may_share: bool,
 }
 
 /// The regions that share an obstacle and its cure.
@@ -91,8 +93,11 @@ impl TargetSearch {
             self.eligible.extend(eligible.map(|it| NodeKey::datanode(cluster, it.node)));
             admit_last_resorts(&mut candidates);
             let nodes = cx.leader.nodes();
-            self.has_copy |=
-                nodes.iter().any(|it| !it.storage.info().copy_of.is_empty() && nodes.is_alive(&it, now));
+            let is_copy = |it: &Node| {
+                !it.storage.info().copy_of.is_empty()
+                    || original_storage(it.storage.id()) != &**it.storage.id()
+            };
+            self.has_copy |= nodes.iter().any(|it| is_copy(&it) && nodes.is_alive(&it, now));
             candidates
         });
     }
@@ -166,11 +171,12 @@ impl TargetSearch {
     }
 
     fn record(&mut self, obstacle: Obstacle, source: Source, (key, node): (&NodeKey, &Node)) {
-        let is_storage_missing = obstacle.is_storage_missing;
+        let missing = (obstacle.is_storage_missing, obstacle.may_share);
         let sidecars_of = node.sidecar_keyspace(key).filter(|_| source == Source::Absent);
         let same = self.dead_ends.iter().position(|it| {
-            (it.source, it.cluster, &it.obstacle.fixes, it.obstacle.is_storage_missing, &it.sidecars_of)
-                == (source, key.cluster, &obstacle.fixes, is_storage_missing, &sidecars_of)
+            (it.source, it.cluster, &it.obstacle.fixes, &it.sidecars_of)
+                == (source, key.cluster, &obstacle.fixes, &sidecars_of)
+                && (it.obstacle.is_storage_missing, it.obstacle.may_share) == missing
         });
         let index = same.unwrap_or(self.dead_ends.len());
         if same.is_none() && index < MAX_DEAD_ENDS {
@@ -191,7 +197,7 @@ impl TargetSearch {
 
 impl DeadEnd {
     fn into_cause(self, has_copy: bool) -> Cause {
-        let Obstacle { text, fixes, storage, zone, is_storage_missing } = &self.obstacle;
+        let Obstacle { text, fixes, storage, zone, is_storage_missing, may_share } = &self.obstacle;
         let nodes = name_nodes(self.cluster, &self.nodes);
         let repair = match (self.source, &self.sidecars_of) {
             (Source::Absent, Some(keyspace)) => format!("Start a sidecar of keyspace {keyspace}"),
@@ -205,6 +211,7 @@ impl DeadEnd {
         let (situation, place) = match self.source {
             Source::CannotStart => (Situation::CannotStart, String::new()),
             _ if self.sidecars_of.is_some() => (Situation::StartSidecar, zone.clone()),
+            _ if *may_share => (Situation::NotShared, String::new()),
             _ if may_be_lost && has_copy => (Situation::OnlyCopy, format!("{storage}{zone}")),
             _ if may_be_lost => (Situation::StorageGone, format!("{storage}{zone}")),
             _ => (Situation::NoDatanode, format!("{storage}{zone}")),
@@ -249,7 +256,9 @@ fn explain(candidates: &[Candidate], from: &NodeKey, needs: Needs<'_>, storage: 
     // for a moment, and then its storage does not count as missing yet.
     let is_storage_missing =
         !needs.storage.is_empty() && alive.peek().is_some() && alive.all(|it| it.storage != needs.storage);
-    Obstacle { text, fixes: fixes.unwrap_or_default(), storage, zone, is_storage_missing }
+    // The source is no exception, because it may have restarted on the same storage with or without an id.
+    let may_share = may_share_storage(candidates, None, needs);
+    Obstacle { text, fixes: fixes.unwrap_or_default(), storage, zone, is_storage_missing, may_share }
 }
 
 /// Says why each other datanode is excluded. For a sidecar, only those of its keyspace are of interest.
