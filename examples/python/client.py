@@ -15,6 +15,7 @@ from metasrv.v1.routes_pb2 import Route, WatchRoutesRequest
 from metasrv.v1.routes_pb2_grpc import RoutesStub
 
 T = TypeVar("T")
+Metadata = tuple[tuple[str, str], ...]
 PASSING = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
@@ -22,7 +23,7 @@ class Routes:
     """Who leads each region, kept current from any replica."""
 
     def __init__(self, replicas: list[str]) -> None:
-        self.routes: dict[int, Route] = {}
+        self.known: tuple[dict[int, Route], Metadata] = {}, ()  # The routes, and the header that names their cluster.
         self.resume = WatchRoutesRequest()
         threading.Thread(target=self.follow, args=[replicas], daemon=True).start()
 
@@ -38,22 +39,26 @@ class Routes:
         snapshot: dict[int, Route] = {}
         # The deadline gets us away from a replica that hangs. Resuming costs one message.
         for message in stub.Watch(self.resume, timeout=5):
-            routes = snapshot if message.snapshot else self.routes
+            routes = snapshot if message.snapshot else self.known[0]
             routes.update((route.region_id, route) for route in message.changed)
             for region_id in message.dropped_region_ids:
                 routes.pop(region_id, None)
             if message.complete or not message.snapshot:
-                self.routes, snapshot = routes, {}
-                self.resume = WatchRoutesRequest(after_revision=message.revision, installation=message.installation)
+                identity = f"{message.installation:016x}-{message.lineage:016x}"
+                self.known, snapshot = (routes, (("metasrv-installation", identity),)), {}
+                self.resume = WatchRoutesRequest(
+                    after_revision=message.revision, installation=message.installation, lineage=message.lineage
+                )
 
-    def ask(self, region_id: int, call: Callable[[KeyValueStub], T], seconds: float = 20) -> T:
+    def ask(self, region_id: int, call: Callable[[KeyValueStub, Metadata], T], seconds: float = 20) -> T:
         """Repeats an idempotent call until the region's leader takes it."""
         deadline, why = time.monotonic() + seconds, "no route is known"
         while time.monotonic() < deadline:
-            if route := self.routes.get(region_id):
+            routes, metadata = self.known
+            if route := routes.get(region_id):
                 try:
                     with grpc.insecure_channel(route.node_addr) as channel:
-                        return call(KeyValueStub(channel))
+                        return call(KeyValueStub(channel), metadata)
                 except grpc.RpcError as error:
                     if error.code() not in PASSING:
                         raise
@@ -72,9 +77,12 @@ def main() -> None:
     routes, pair = Routes(arguments.metasrv.split(",")), {"region_id": arguments.region, "key": arguments.key}
     try:
         if arguments.value is None:
-            print(routes.ask(arguments.region, lambda node: node.Get(GetRequest(**pair), timeout=2)).value.decode())
+            get = GetRequest(**pair)
+            found = routes.ask(arguments.region, lambda node, named: node.Get(get, timeout=2, metadata=named))
+            print(found.value.decode())
         else:
-            routes.ask(arguments.region, lambda node: node.Put(PutRequest(**pair, value=arguments.value), timeout=2))
+            put = PutRequest(**pair, value=arguments.value)
+            routes.ask(arguments.region, lambda node, named: node.Put(put, timeout=2, metadata=named))
     except TimeoutError as error:
         sys.exit(f"error: {error}")
 

@@ -5,6 +5,7 @@ import contextlib
 import itertools
 import logging
 import queue
+import re
 import secrets
 import sys
 import threading
@@ -46,10 +47,24 @@ class Regions(key_value_pb2_grpc.KeyValueServicer):
         self.lock = threading.Lock()
         self.open: dict[int, Region] = {}
         self.stopped: dict[int, int] = {}  # Up to this epoch a region is never written to again.
+        self.joined = (0, 0)  # The installation and lineage of the leader that has accepted this datanode.
+
+    def check_request(self, context: grpc.ServicerContext) -> None:
+        """Another installation may have had this address before, and the same region ids."""
+        installation, lineage = self.joined
+        for value in (value for name, value in context.invocation_metadata() if name == "metasrv-installation"):
+            if not (named := re.fullmatch("([0-9a-fA-F]{16})(?:-([0-9a-fA-F]{16}))?", str(value))):
+                context.abort(grpc.StatusCode.INVALID_ARGUMENT, "metasrv-installation: must be INSTALLATION[-LINEAGE]")
+                return
+            lineages = {lineage, int(named[2] or "0", 16)} - {0}  # 0 means unknown.
+            if not installation or int(named[1], 16) != installation or len(lineages) > 1:
+                context.set_trailing_metadata((("metasrv-misdirected", "1"),))
+                context.abort(grpc.StatusCode.FAILED_PRECONDITION, "this datanode belongs to another cluster")
 
     @contextlib.contextmanager
     def leading(self, region_id: int, context: grpc.ServicerContext) -> Iterator[tuple[Log, Owner]]:
         """Checks the lease. The log then checks the owner, because a lease cannot stop a paused thread."""
+        self.check_request(context)
         with self.lock:
             region = self.open.get(region_id)
             if region and now_ms() < region.lease_ends_ms and region.epoch > self.stopped.get(region_id, 0):
@@ -175,6 +190,7 @@ class Heartbeats:
         if theirs.error.code or theirs.term < ours.term or ours.installation not in (0, theirs.installation):
             raise ConnectionError(theirs.error.err_msg or "the response came from a deposed leader or another installation")
         ours.term, ours.installation = theirs.term, theirs.installation
+        self.regions.joined = theirs.installation, theirs.lineage
 
 
 def main() -> None:
