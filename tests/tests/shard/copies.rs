@@ -90,13 +90,8 @@ impl Site {
 
     /// Checks that the region stays on node 1, although the database of node 2 lacks no write yet. Then deposits 50.
     async fn assert_no_move_to_node_2(&self) {
-        // metasrv gives another reason until it has compared node 2 with node 1.
-        eventually(RECOVERY, "the move is refused", async || {
-            let moved = metactl::on(&self.cluster, "region migrate 1 --to 2 --wait").await;
-            assert_ne!(moved.code, 0, "{moved:?}");
-            moved.said.contains("does not have the region's data").then_some(()).ok_or(moved.said)
-        })
-        .await;
+        let moved = metactl::on(&self.cluster, "region migrate 1 --to 2 --wait").await;
+        assert!(moved.code != 0 && moved.said.contains("does not have the region's data"), "{moved:?}");
         assert_eq!(self.deposit(2, "second", "50").await, "150");
     }
 }
@@ -128,6 +123,7 @@ async fn no_region_moves_to_a_standby_that_was_promoted_beside_its_primary() {
     servers.stall().await;
     servers.standby.execute("SELECT pg_promote()").await;
     site.start_node(2, &url_at(servers.standby.port)).await;
+    site.wait_for_status(&["storage_copied"]).await;
     site.assert_no_move_to_node_2().await;
     assert_eq!(servers.standby.number("SELECT balance FROM accounts").await, 100);
     site.kill(1);
