@@ -142,6 +142,8 @@ impl AdminClient {
     pub async fn regions_seen_by(&self, addr: &str, node_id: Option<u64>) -> Result<RegionList, ClientError> {
         let request = ListRegionsRequest { node_id, allow_follower: true };
         let call = |channel| collect_regions(self.stub(channel), request, self.caller.replica_timeout());
+        self.caller.client.choose_cluster().await?;
+        let call = |channel| self.caller.checked(addr, channel, call);
         self.caller.call_replica_within(self.caller.limit, "list regions", addr, call).await
     }
 
@@ -166,6 +168,8 @@ impl AdminClient {
     pub async fn nodes_seen_by(&self, addr: &str) -> Result<NodeList, ClientError> {
         let request = ListNodesRequest { allow_follower: true, ..ListNodesRequest::default() };
         let call = |channel| collect_nodes(self.stub(channel), request, self.caller.replica_timeout());
+        self.caller.client.choose_cluster().await?;
+        let call = |channel| self.caller.checked(addr, channel, call);
         self.caller.call_replica_within(self.caller.limit, "list datanodes", addr, call).await
     }
 
@@ -184,8 +188,15 @@ impl AdminClient {
 
     /// Lists the metasrv replicas, as reported by the first replica that responds. Needs no leader.
     pub async fn list_members(&self) -> Result<Vec<Member>, ClientError> {
-        let mut asked: FuturesUnordered<_> =
-            self.caller.client.peers().iter().map(|peer| self.members_of(peer)).collect();
+        let client = &self.caller.client;
+        client.choose_cluster().await?;
+        let ask = |peer| async move {
+            self.caller
+                .call_replica("list replicas", peer, |channel| client.check_channel(peer, channel))
+                .await?;
+            self.members_of(peer).await
+        };
+        let mut asked: FuturesUnordered<_> = client.peers().iter().map(String::as_str).map(ask).collect();
         let mut why = Vec::new();
         while let Some(answer) = asked.next().await {
             match answer {

@@ -1,8 +1,8 @@
 //! Sends admin RPCs to the leader or to any replica, and retries them where that is safe. Requests to
 //! datanodes are retried by the `retry` module instead.
 //!
-//! Calls to the leader follow the retry rules that are documented on [`crate::AdminClient`]. A non-idempotent
-//! call is sent only on a connection that has just carried a successful probe. A replica that shuts down
+//! Calls to the leader follow the retry rules that are documented on [`crate::AdminClient`]. A
+//! call is sent only on a connection that has just carried a successful probe, which checks the replica's cluster. A replica that shuts down
 //! resets connections that it has not accepted yet, and the client could not tell that from a lost response.
 //! If the connection closes before the request is written, nothing was sent, and the call is retried.
 //!
@@ -15,8 +15,6 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use metasrv_proto::admin::GetStatusRequest;
-use metasrv_proto::admin::admin_client::AdminClient;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -103,13 +101,30 @@ impl AdminCaller {
         F: Future<Output = Result<T, Status>>,
     {
         let started = Instant::now();
+        self.client.choose_cluster().await?;
+        let result = self.hedge(started, what, &call, &age).await;
+        if result.is_err() && self.client.follow_successor().await {
+            return self.hedge(started, what, &call, &age).await;
+        }
+        result
+    }
+
+    async fn hedge<T, F>(
+        &self,
+        started: Instant,
+        what: &'static str,
+        call: &impl Fn(Channel) -> F,
+        age: &impl Fn(&T) -> u64,
+    ) -> Result<T, ClientError>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
         let mut stale: Option<T> = None;
-        // These responses name no installation, so the only learned replica to trust is the current leader.
-        let (call, configured) = (&call, self.client.peers());
+        let configured = self.client.peers();
         let leader = self.client.leader().map(|leader| leader.addr).filter(|addr| !configured.contains(addr));
         let ask = |addr| async move {
             let left = self.limit.saturating_sub(started.elapsed());
-            (addr, self.send_to_replica(left, what, addr, call).await)
+            (addr, self.send_to_replica(left, what, addr, |channel| self.checked(addr, channel, call)).await)
         };
         let mut asked = FuturesUnordered::new();
         let mut peers = configured.iter().chain(&leader).map(String::as_str);
@@ -122,7 +137,7 @@ impl AdminCaller {
                 if next.is_some() || stale.is_some() { self.replica_timeout() } else { self.limit };
             match tokio::time::timeout(patience, asked.next()).await {
                 Ok(Some((_, Ok(answer)))) if age(&answer) == 0 => return Ok(answer),
-                Ok(Some((_, Ok(answer)))) => stale = stale.into_iter().chain([answer]).min_by_key(&age),
+                Ok(Some((_, Ok(answer)))) => stale = stale.into_iter().chain([answer]).min_by_key(age),
                 Ok(Some((addr, Err(ReplicaCallError::Rejected(status))))) => {
                     match definitive_error(&status) {
                         Some(word) => return Err(word),
@@ -152,6 +167,20 @@ impl AdminCaller {
             true => ClientError::nobody_reachable(lost),
             false => ClientError::Failed(format!("could not {what}: {}", group_by_reason(said))),
         })
+    }
+
+    /// Runs `call` if `channel` leads to the client's cluster.
+    pub(crate) async fn checked<T, F>(
+        &self,
+        addr: &str,
+        channel: Channel,
+        call: impl FnOnce(Channel) -> F,
+    ) -> Result<T, Status>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        self.client.check_channel(addr, channel.clone()).await?;
+        call(channel).await
     }
 
     /// Calls a single replica, with a timeout of [`AdminCaller::replica_timeout`].
@@ -199,7 +228,8 @@ impl AdminCaller {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        match self.send_to_replica(self.limit, what, addr, call).await {
+        match self.send_to_replica(self.limit, what, addr, |channel| self.checked(addr, channel, call)).await
+        {
             Ok(value) => Ok(Ok(value)),
             Err(ReplicaCallError::Rejected(status)) if is_not_leader(&status) => {
                 Err(ClientError::NotLeader { addr: addr.to_owned(), leader: None, term: 0 })
@@ -309,7 +339,10 @@ impl AdminCaller {
     {
         let leader = match self.client.leader() {
             Some(leader) => leader,
-            None => self.client.ask_leader().await.map_err(LeaderCallError::Retryable)?,
+            None => self.client.ask_leader().await.map_err(|error| match error.is_retryable() {
+                true => LeaderCallError::Retryable(error),
+                false => LeaderCallError::Final(error),
+            })?,
         };
         // Use a dedicated connection. If opening it fails, the request was certainly not sent.
         let channel = match self.client.channels().connect(&leader.addr).await {
@@ -319,13 +352,14 @@ impl AdminCaller {
                 return Err(LeaderCallError::Retryable(error));
             }
         };
-        if repeat == Idempotency::NonIdempotent
-            && let Err(error) = self.verify_connection(&leader, channel.clone()).await
-        {
+        let limit =
+            if repeat == Idempotency::Idempotent { left } else { self.client.config().timeouts.connect };
+        let began = Instant::now();
+        if let Err(error) = self.verify_connection(&leader, channel.clone(), limit).await {
             self.client.forget_leader(&leader);
             return Err(LeaderCallError::Retryable(error));
         }
-        match tokio::time::timeout(left, call(channel)).await {
+        match tokio::time::timeout_at(began + left, call(channel)).await {
             Ok(Ok(value)) => Ok(value),
             Ok(Err(status)) if status.code() == Code::FailedPrecondition => {
                 Err(self.classify_precondition_failure(&leader, &status).await)
@@ -348,17 +382,19 @@ impl AdminCaller {
         }
     }
 
-    /// Probes the replica to verify that it has accepted this connection. Any response proves that, even an
-    /// error status.
-    async fn verify_connection(&self, leader: &Leader, channel: Channel) -> Result<(), ClientError> {
-        let mut stub = AdminClient::new(channel);
-        let limit = self.client.config().timeouts.connect;
-        let failed = |why: String| ClientError::Transport { addr: leader.addr.clone(), why };
-        match tokio::time::timeout(limit, stub.get_status(GetStatusRequest { allow_follower: false })).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(status)) if sent_by_peer(&status) => Ok(()),
-            Ok(Err(status)) => Err(ClientError::transport(&leader.addr, &status)),
-            Err(_) => Err(failed(format!("no response within {limit:?}"))),
+    /// Probes the replica to verify that it has accepted this connection, and belongs to the client's cluster.
+    async fn verify_connection(
+        &self,
+        leader: &Leader,
+        channel: Channel,
+        limit: Duration,
+    ) -> Result<(), ClientError> {
+        match tokio::time::timeout(limit, self.client.check_channel(&leader.addr, channel)).await {
+            Ok(checked) => checked.map_err(|status| ClientError::transport(&leader.addr, &status)),
+            Err(_) => {
+                let why = format!("no response within {:?}", rounded(limit));
+                Err(ClientError::Transport { addr: leader.addr.clone(), why })
+            }
         }
     }
 

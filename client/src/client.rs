@@ -1,5 +1,4 @@
-//! [`MetaClient`] and the state that its clones share: replica addresses, the cached leader, the highest term
-//! and the installation id.
+//! [`MetaClient`] and the state that its clones share: replica addresses, the cached leader and the highest term.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,6 +7,7 @@ use metasrv_proto::{PROTOCOL_VERSION, meta};
 use tracing::{debug, info, warn};
 
 use crate::admin::AdminClient;
+use crate::belonging::{Belonging, Claim};
 use crate::channels::ChannelPool;
 use crate::config::{ConfigError, MetaClientConfig};
 use crate::error::ClientError;
@@ -40,6 +40,7 @@ struct Inner {
     peers: Vec<String>,
     channels: ChannelPool,
     discovery: Mutex<DiscoveryState>,
+    belonging: Belonging,
     member_id: AtomicU64,
     lower_terms_refused: AtomicU64,
     suspicions: AtomicU64,
@@ -53,7 +54,6 @@ struct DiscoveryState {
     /// The leader that failed most recently. Standbys keep reporting it until another leader is elected.
     failed: Option<Leader>,
     highest_term: u64,
-    installation: u64,
     /// Address of the standby that the leader has named as its successor.
     standby: Option<String>,
     /// The leader whose connection broke. Cleared by the one attempt to reconnect to it.
@@ -95,13 +95,14 @@ impl MetaClient {
         let peers = config.validate()?;
         let (lag, dialer) = (Arc::default(), config.dialer.secured(config.tls.clone()));
         let channels = ChannelPool::new(config.timeouts, Arc::clone(&lag), config.keep_alive, dialer);
-        let known = DiscoveryState { installation: config.installation, ..DiscoveryState::default() };
+        let belonging = Belonging::new(&config, peers.len());
         let member_id = AtomicU64::new(config.member_id);
         let inner = Inner {
             config,
             peers,
             channels,
-            discovery: Mutex::new(known),
+            discovery: Mutex::default(),
+            belonging,
             member_id,
             lower_terms_refused: AtomicU64::new(0),
             suspicions: AtomicU64::new(0),
@@ -131,7 +132,7 @@ impl MetaClient {
         &self.inner.peers
     }
 
-    /// Returns the addresses of the configured replicas, followed by those of recent leaders and their successors.
+    /// Returns the addresses of the configured replicas, followed by those of the leader and its successor.
     #[doc(hidden)]
     pub fn replicas(&self) -> Vec<String> {
         self.with_discovery(|known| known.learned.after(self.peers()))
@@ -150,7 +151,7 @@ impl MetaClient {
 
     /// Returns the id of the metasrv installation that this client belongs to, or 0 if it is not known yet.
     pub fn installation(&self) -> u64 {
-        self.with_discovery(|known| known.installation)
+        self.identity().installation
     }
 
     /// Returns this node's id. A datanode's id is configured. A frontend's id is assigned by metasrv, and is
@@ -228,18 +229,26 @@ impl MetaClient {
         self.with_discovery(|known| known.standby.clone())
     }
 
-    /// Records the standby that is next to lead. Returns whether the address changed.
-    pub(crate) fn set_standby(&self, addr: &str) -> bool {
+    /// Records the standby that `leader` has named as the next to lead, and forgets all other learned addresses. Returns
+    /// whether the standby has changed.
+    pub(crate) fn set_standby(&self, leader: &str, standby: Option<&str>) -> bool {
         self.with_discovery(|known| {
-            let news = known.standby.as_deref() != Some(addr);
-            if news {
-                known.standby = Some(addr.to_owned());
-                known.learned.record(addr, self.peers());
-                // A long series of standbys must not displace the leader.
-                known.leader.iter().for_each(|leader| known.learned.record(&leader.addr, self.peers()));
-            }
-            news
+            known.learned = LearnedReplicas::default();
+            standby.into_iter().chain([leader]).for_each(|addr| known.learned.record(addr, self.peers()));
+            std::mem::replace(&mut known.standby, standby.map(str::to_owned)).as_deref() != standby
         })
+    }
+
+    /// Forgets the replicas of the cluster that this client leaves. The highest term stays, because it shows a rollback to the
+    /// next leader.
+    pub(crate) fn forget_replicas(&self) {
+        self.with_discovery(|known| {
+            *known = DiscoveryState { highest_term: known.highest_term, ..DiscoveryState::default() };
+        });
+    }
+
+    pub(crate) fn belonging(&self) -> &Belonging {
+        &self.inner.belonging
     }
 
     /// Returns whether the last discovery round found that there is no leader.
@@ -297,7 +306,7 @@ impl MetaClient {
 
     /// Builds the header for a heartbeat or `AskLeader` request.
     pub(crate) fn request_header(&self) -> meta::RequestHeader {
-        let (term, installation) = self.with_discovery(|known| (known.highest_term, known.installation));
+        let (term, identity) = (self.highest_term(), self.identity());
         meta::RequestHeader {
             protocol_version: PROTOCOL_VERSION,
             cluster_id: self.inner.config.cluster_id,
@@ -305,20 +314,24 @@ impl MetaClient {
             role: self.inner.config.role as i32,
             tracing_context: self.inner.config.trace.to_header_map(),
             term,
-            installation,
+            installation: identity.installation,
+            lineage: identity.lineage,
         }
     }
 
-    /// Validates a response header from `addr`, and records its term, installation and assigned member id.
-    /// Fails if the header carries an error, a lower term or another installation.
+    /// Validates a response header from `addr` that describes `leader`, and records its term, identity and assigned member
+    /// id. Fails if the header carries an error, a lower term or another cluster.
     pub(crate) fn check_header(
         &self,
         addr: &str,
+        leader: &str,
         header: Option<&meta::ResponseHeader>,
     ) -> Result<(), ClientError> {
         let unset = meta::ResponseHeader::default();
         let header = header.unwrap_or(&unset);
-        self.check_installation(addr, header.installation)?;
+        // Only the first response of a stream has the term's age, and the others need no address.
+        let leader = header.leader.as_ref().map_or(leader, |named| &named.addr);
+        self.check_claim(addr, &Claim::new(Some(header), if header.term_age_ms > 0 { leader } else { "" }))?;
         if let Some(error) = header.error.as_ref().filter(|error| error.code != 0) {
             return Err(self.error_from_header(addr, header, error));
         }
@@ -336,29 +349,6 @@ impl MetaClient {
             self.inner.member_id.store(header.member_id, Ordering::Release);
         }
         Ok(())
-    }
-
-    /// Makes a client of the installation `replaced` join its successor. Only a node without stored regions may do so.
-    #[doc(hidden)]
-    pub fn follow_installation(&self, replaced: u64, successor: u64) {
-        self.with_discovery(|known| {
-            if known.installation == replaced && successor != 0 {
-                known.installation = successor;
-            }
-        });
-    }
-
-    pub(crate) fn check_installation(&self, addr: &str, theirs: u64) -> Result<(), ClientError> {
-        let ours = self.with_discovery(|known| {
-            if known.installation == 0 {
-                known.installation = theirs;
-            }
-            known.installation
-        });
-        if theirs == 0 || theirs == ours {
-            return Ok(());
-        }
-        Err(ClientError::OtherInstallation { addr: addr.to_owned(), ours, theirs })
     }
 
     fn error_from_header(

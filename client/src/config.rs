@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use metasrv_core::identity::{Identity, InstallationPin};
 use metasrv_proto::meta::Role;
 use metasrv_tls::{ClientTls, Dialer};
 use tonic::transport::Uri;
@@ -24,8 +25,10 @@ pub struct MetaClientConfig {
     /// Id of this node. Use 0 for a frontend, whose id is assigned by metasrv.
     pub member_id: u64,
     /// Id of the metasrv installation that this node belongs to, if known from an earlier run. With 0, the
-    /// default, the client adopts the first id that it receives and rejects all others.
+    /// default, the client adopts the id on which the configured replicas agree, and rejects all others.
     pub installation: u64,
+    /// The installation that the operator expects. The client skips the replicas of all others. Default: `None`.
+    pub pin: Option<InstallationPin>,
     /// TLS settings: the trusted authorities and the client certificate. `None`, the default, uses plaintext.
     pub tls: Option<ClientTls>,
     /// Timeouts for connecting, leader discovery, heartbeats and admin calls.
@@ -59,6 +62,7 @@ impl MetaClientConfig {
             cluster_id: 0,
             member_id,
             installation: 0,
+            pin: None,
             tls: None,
             timeouts: Timeouts::default(),
             keep_alive: if role == Role::Datanode { DATANODE_KEEP_ALIVE } else { KeepAlive::default() },
@@ -91,6 +95,10 @@ impl MetaClientConfig {
                 field: "member_id",
                 rule: "must be at least 1, because node ids start at 1".to_owned(),
             });
+        }
+        if let Some(pin) = self.pin.filter(|pin| !pin.admits(Identity::new(self.installation, 0))) {
+            let rule = format!("is {pin}, but this node belongs to installation {:016x}", self.installation);
+            violations.push(Violation { field: "pin", rule });
         }
         let durations = [
             ("timeouts.connect", self.timeouts.connect),

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
+use metasrv_core::cluster_choice::describe_disagreement;
+use metasrv_core::identity::Identity;
 use tonic::{Code, Status};
 
 use crate::config::ConfigError;
@@ -82,16 +84,38 @@ pub enum ClientError {
 
     /// The replica belongs to a different metasrv installation than this node.
     #[error(
-        "{addr} belongs to another metasrv installation ({theirs:#018x}), not to this node's \
-         ({ours:#018x}). Check the address. If etcd was emptied, restore a snapshot"
+        "{addr} belongs to another metasrv installation ({theirs:#018x}), not to {}. Check the address. If etcd was emptied, \
+         restore a snapshot",
+        describe_expected(*ours)
     )]
     OtherInstallation {
         /// Address of the replica that responded.
         addr: String,
-        /// Id of this node's installation.
+        /// Id of this node's installation, or 0 if it has only a pin.
         ours: u64,
         /// Id of the replica's installation, or 0 if it did not report one.
         theirs: u64,
+    },
+
+    /// The replica belongs to a copy of this node's cluster, such as a restored snapshot.
+    #[error(
+        "{addr} belongs to a copy ({theirs}) of this node's cluster ({ours}). If the copy has replaced the cluster, stop the \
+         old replicas, and start the new ones at most of the configured addresses"
+    )]
+    OtherLineage {
+        /// Address of the replica that responded.
+        addr: String,
+        /// The identity of this node's cluster.
+        ours: Identity,
+        /// The identity of the copy. It equals `ours` if etcd's files were copied.
+        theirs: Identity,
+    },
+
+    /// The configured replicas belong to several installations, or to copies of one. Nothing was changed.
+    #[error("{}", describe_disagreement(replicas))]
+    SeveralClusters {
+        /// The address and the identity of each replica that responded.
+        replicas: Vec<(String, Identity)>,
     },
 
     /// The replica closed the stream without an error.
@@ -169,6 +193,7 @@ impl ClientError {
                 "Stop this process, and give each datanode its own id."
             }
             OtherInstallation { .. } => "Check the addresses. If etcd was emptied, restore a snapshot.",
+            OtherLineage { .. } | SeveralClusters { .. } => "List the replicas of only one cluster.",
             NotFound(_) => {
                 "Check the name with `metactl keyspace list`, `metactl region list` or `metactl node list`."
             }
@@ -190,10 +215,12 @@ impl ClientError {
             | ClientError::LeaderChanged { .. }
             | ClientError::LowerTerm { .. }
             | ClientError::OtherInstallation { .. }
+            | ClientError::OtherLineage { .. }
             | ClientError::Ended { .. }
             | ClientError::Transport { .. }
             | ClientError::TimedOut { .. } => true,
             ClientError::Config(_)
+            | ClientError::SeveralClusters { .. }
             | ClientError::StaleIncarnation { .. }
             | ClientError::Superseded { .. }
             | ClientError::NotFound(_)
@@ -209,6 +236,14 @@ impl ClientError {
         matches!(self, ClientError::NotLeader { leader: Some(_), .. } | ClientError::LeaderChanged { .. })
     }
 
+    /// Creates [`ClientError::SeveralClusters`] from each replica's address and identity.
+    #[doc(hidden)]
+    pub fn several_clusters(replicas: impl IntoIterator<Item = (String, Identity)>) -> ClientError {
+        let mut replicas = Vec::from_iter(replicas);
+        replicas.sort();
+        ClientError::SeveralClusters { replicas }
+    }
+
     /// Wraps the status of a failed call or stream in [`ClientError::Transport`].
     pub(crate) fn transport(addr: &str, status: &Status) -> ClientError {
         ClientError::Transport { addr: addr.to_owned(), why: describe(status) }
@@ -217,6 +252,13 @@ impl ClientError {
     /// Creates [`ClientError::NobodyReachable`] from each replica's address and failure.
     pub(crate) fn nobody_reachable(failures: Vec<(String, String)>) -> ClientError {
         ClientError::NobodyReachable { why: group_by_reason(failures) }
+    }
+}
+
+fn describe_expected(installation: u64) -> String {
+    match installation {
+        0 => "the one that --installation or the bundle names".to_owned(),
+        _ => format!("this node's ({installation:#018x})"),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Leader discovery, and the connection to the standby that is next to lead.
 //!
-//! Discovery queries the configured and the [learned](crate::replicas) replicas in random order.
+//! Discovery queries the configured replicas in random order, and then the [learned](crate::replicas) ones.
 //! The next query starts after a short delay, or as soon as
 //! one fails, and earlier queries keep running. A slow or dead replica therefore costs only that delay, not a
 //! full timeout.
@@ -23,10 +23,11 @@ use metasrv_proto::meta::heartbeat_client::HeartbeatClient;
 use metasrv_proto::meta::{AskLeaderRequest, AskLeaderResponse, HeartbeatResponse};
 use rand::seq::SliceRandom as _;
 use tokio::time::Instant;
-use tonic::Code;
+use tonic::{Code, Status};
 use tracing::debug;
 
 use crate::back_off::BackOff;
+use crate::belonging::Claim;
 use crate::client::{Leader, MetaClient};
 use crate::config::parse_address;
 use crate::error::{ClientError, group_by_reason};
@@ -70,9 +71,14 @@ impl MetaClient {
     /// are slow, which also lengthens that timeout.
     ///
     /// # Errors
-    /// [`ClientError::NoLeader`] or [`ClientError::NobodyReachable`].
+    /// [`ClientError::NoLeader`] or [`ClientError::NobodyReachable`]. A new client first waits up to 2 s for all configured
+    /// replicas, and fails with [`ClientError::SeveralClusters`] if they disagree.
     pub async fn ask_leader(&self) -> Result<Leader, ClientError> {
-        let found = self.run_discovery_round(self.replicas(), self.failed_leader()).await;
+        self.choose_cluster().await?;
+        let mut found = self.run_discovery_round(self.replicas(), self.failed_leader()).await;
+        if found.is_err() && self.follow_successor().await {
+            found = self.run_discovery_round(self.replicas(), None).await;
+        }
         self.set_leaderless(matches!(found, Err(ClientError::NoLeader { .. })));
         self.set_leader(found.clone()?);
         found
@@ -82,7 +88,7 @@ impl MetaClient {
     /// found.
     ///
     /// # Errors
-    /// The last discovery error, once `limit` has passed.
+    /// The last discovery error, once `limit` has passed. [`ClientError::SeveralClusters`] is returned at once.
     pub async fn find_leader(&self, limit: Duration) -> Result<Leader, ClientError> {
         if let Some(leader) = self.leader() {
             return Ok(leader);
@@ -93,8 +99,8 @@ impl MetaClient {
             loop {
                 let began = Instant::now();
                 match self.ask_leader().await {
-                    Ok(leader) => return leader,
-                    Err(error) => last = Some(error),
+                    Err(error) if error.is_retryable() => last = Some(error),
+                    result => return result,
                 }
                 waits.wait_since(began).await;
             }
@@ -102,7 +108,7 @@ impl MetaClient {
         let found = tokio::time::timeout(limit, search).await;
         found.map_err(|_| {
             last.unwrap_or(ClientError::NobodyReachable { why: "no replica responded in time".to_owned() })
-        })
+        })?
     }
 
     /// Waits until a leader other than `present` is found, and caches it. Polling starts only after the
@@ -169,6 +175,11 @@ impl MetaClient {
                 self.set_leader(found.clone());
                 return found;
             }
+            if self.follow_successor().await
+                && let Ok(found) = self.ask_leader().await
+            {
+                return found;
+            }
             waits.wait_since(if is_busy { began } else { Instant::now() }).await;
         }
     }
@@ -188,7 +199,9 @@ impl MetaClient {
         peers.shuffle(&mut rand::rng());
         // After a leader failure, prefer replicas that are already connected, to avoid a connection storm.
         // Otherwise keep the order random, or a client could stick to a lagging replica forever.
-        peers.sort_by_key(|peer| avoided.is_none() || !self.channels().contains(peer));
+        peers.sort_by_key(|peer| {
+            (avoided.is_none() || !self.channels().contains(peer), !self.peers().contains(peer))
+        });
         let stagger = self.config().stagger;
         let has_failed = |peer: &String| failed.as_ref() == Some(peer);
         let ask = |peer: String| {
@@ -237,7 +250,7 @@ impl MetaClient {
         }
     }
 
-    fn ask_timeout(&self) -> Duration {
+    pub(crate) fn ask_timeout(&self) -> Duration {
         self.config().timeouts.ask + self.lag().allowance()
     }
 
@@ -265,15 +278,12 @@ impl MetaClient {
         }
     }
 
-    /// Returns whether a replica of this client's installation responds at `peer`. The query uses a new connection, as a
+    /// Returns whether a replica of this client's cluster responds at `peer`. The query uses a new connection, as a
     /// restarted process would.
     pub(crate) async fn has_replica_at(&self, peer: &str) -> bool {
         let query = async {
-            let request =
-                AskLeaderRequest { header: Some(self.request_header()), ..AskLeaderRequest::default() };
-            let channel = self.channels().connect(peer).await.ok()?;
-            let header = HeartbeatClient::new(channel).ask_leader(request).await.ok()?.into_inner().header;
-            self.check_installation(peer, header.map_or(0, |header| header.installation)).ok()
+            let claim = self.query_claim(self.channels().connect(peer).await.ok()?).await.ok()?;
+            self.check_claim(peer, &claim).ok()
         };
         let limit = self.config().timeouts.connect + self.ask_timeout() + self.lag().leaders_deadline();
         matches!(tokio::time::timeout(limit, query).await, Ok(Some(())))
@@ -291,27 +301,30 @@ impl MetaClient {
             Ok(response) => self.validate_reply(peer, response.into_inner()),
             Err(status) => {
                 self.channels().evict(&lent);
-                DiscoveryReply::Unreachable(match status.code() {
-                    // Every version of metasrv implements this call.
-                    Code::Unimplemented => {
-                        "the server is not a metasrv replica (correct the address)".to_owned()
-                    }
-                    _ => self.channels().diagnose(peer, &status).await,
-                })
+                DiscoveryReply::Unreachable(self.describe_query_failure(peer, &status).await)
             }
+        }
+    }
+
+    /// Describes why an `AskLeader` call to `peer` has failed.
+    pub(crate) async fn describe_query_failure(&self, peer: &str, status: &Status) -> String {
+        match status.code() {
+            // Every version of metasrv implements this call.
+            Code::Unimplemented => "the server is not a metasrv replica (correct the address)".to_owned(),
+            _ => self.channels().diagnose(peer, status).await,
         }
     }
 
     fn validate_reply(&self, peer: &str, response: AskLeaderResponse) -> DiscoveryReply {
         let Some(named) = response.leader.filter(|leader| !leader.addr.is_empty()) else {
-            // A response without a leader has no meaningful term, so check only the installation.
-            let installation = response.header.map_or(0, |header| header.installation);
-            return DiscoveryReply::NoLeader(match self.check_installation(peer, installation) {
+            // A response without a leader has no meaningful term, so check only the identity.
+            let claim = Claim::new(response.header.as_ref(), "");
+            return DiscoveryReply::NoLeader(match self.check_claim(peer, &claim) {
                 Err(error) => error.to_string(),
                 Ok(()) => "the replica knows no leader".to_owned(),
             });
         };
-        if let Err(error) = self.check_header(peer, response.header.as_ref()) {
+        if let Err(error) = self.check_header(peer, &named.addr, response.header.as_ref()) {
             return DiscoveryReply::NoLeader(error.to_string());
         }
         match parse_address(&named.addr) {
@@ -398,10 +411,12 @@ impl MetaClient {
 
     /// Connects in the background to the standby that a heartbeat response names, if that standby has
     /// changed.
-    pub(crate) fn track_standby(&self, response: &HeartbeatResponse) {
-        let named = response.heartbeat_config.as_ref().and_then(|config| config.standby.as_ref());
-        let Some(Ok(addr)) = named.map(|peer| parse_address(&peer.addr)) else { return };
-        if self.set_standby(&addr) {
+    pub(crate) fn track_standby(&self, leader: &str, response: &HeartbeatResponse) {
+        let Some(config) = &response.heartbeat_config else { return };
+        let named = config.standby.as_ref().and_then(|peer| parse_address(&peer.addr).ok());
+        if self.set_standby(leader, named.as_deref())
+            && let Some(addr) = named
+        {
             // The task needs no handle: it ends within seconds, and is spawned only when the standby changes.
             tokio::spawn(self.clone().connect_standby(addr));
         }

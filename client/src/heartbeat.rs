@@ -6,6 +6,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use metasrv_core::identity::Identity;
 use metasrv_proto::admin::{Capability, LaneOffer};
 use metasrv_proto::meta::heartbeat_client::HeartbeatClient;
 use metasrv_proto::meta::{HeartbeatRequest, HeartbeatResponse};
@@ -40,6 +41,7 @@ impl MetaClient {
         &self,
         mut handshake: HeartbeatRequest,
     ) -> Result<(HeartbeatSender, HeartbeatStream), ClientError> {
+        self.choose_cluster().await?;
         let (silent, mut retry) = (self.replace_silent(None), None);
         let leader = match self.leader() {
             Some(leader) => leader,
@@ -118,6 +120,7 @@ impl MetaClient {
             leader: leader.clone(),
             connection: lent.clone(),
             first: None,
+            identity: Identity::UNKNOWN,
             capabilities: Vec::new(),
             responses: Some(responses),
             disconnected: false,
@@ -125,6 +128,8 @@ impl MetaClient {
         };
         let first = stream.receive().await?;
         stream.capabilities.clone_from(&first.capabilities);
+        stream.identity =
+            first.header.as_ref().map_or_default(|it| Identity::new(it.installation, it.lineage));
         stream.first = Some(first);
         stream.leader.term = stream.leader.term.max(self.highest_term());
         self.set_leader(stream.leader.clone());
@@ -215,6 +220,7 @@ pub struct HeartbeatStream {
     leader: Leader,
     connection: PooledChannel,
     first: Option<HeartbeatResponse>,
+    identity: Identity,
     /// The capabilities that the handshake offered and the leader supports.
     capabilities: Vec<i32>,
     /// The gRPC response stream, or `None` after the first error.
@@ -250,6 +256,11 @@ impl HeartbeatStream {
     /// Returns the leader that this stream is connected to.
     pub fn leader(&self) -> &Leader {
         &self.leader
+    }
+
+    /// Returns the identity of the leader that has accepted this stream.
+    pub fn identity(&self) -> Identity {
+        self.identity
     }
 
     /// Returns the UDP renewal offer in the first response, and the leader's term. Returns `None` once
@@ -292,16 +303,18 @@ impl HeartbeatStream {
                 return Err(ClientError::transport(addr, &status));
             }
         };
-        self.client.check_header(addr, response.header.as_ref())?;
+        self.client.check_header(addr, addr, response.header.as_ref())?;
         if self.unanswered.record_response(&response)
             && let Some(sent) = self.unanswered.accepted()
         {
             self.client.lag().record_response(sent.elapsed());
+            let term = response.header.as_ref().map_or(0, |header| header.term);
+            self.client.record_leader_contact(Leader { addr: addr.clone(), term }, sent);
         }
         if let Some(config) = &response.heartbeat_config {
             self.client.lag().set_deadline(config.response_deadline_ms);
         }
-        self.client.track_standby(&response);
+        self.client.track_standby(addr, &response);
         Ok(response)
     }
 }

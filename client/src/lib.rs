@@ -6,6 +6,7 @@
 //! | to | use |
 //! | --- | --- |
 //! | send a request to the datanode that owns a key | [`MetaClient::keyspace`], then [`Router::call`] |
+//! | keep a request from taking effect in another installation | [`Route::request`], [`is_misdirected`] |
 //! | send requests for many keys, or scan a range | [`Router::call_many`], [`Router::scan`] |
 //! | read from a follower, with a bound on staleness | [`Router::read`], [`Router::tracking_writes`] |
 //! | send a request to a region by its id | [`MetaClient::route_cache`], then [`RouteCache::ask`] |
@@ -60,10 +61,13 @@
 //!   again.
 //! - The client rejects a response whose term is lower than the highest term seen, or that comes from another
 //!   installation. So it never follows a deposed leader, or a replica of another cluster.
+//! - A new client queries all configured replicas first, and fails if they belong to several clusters.
+//! - The client joins a restored copy of its cluster only if that copy has replaced the cluster.
 
 mod admin;
 mod admin_call;
 mod back_off;
+mod belonging;
 mod call_many;
 mod channels;
 mod client;
@@ -84,6 +88,7 @@ mod read;
 mod recover;
 mod registration;
 mod replicas;
+mod request;
 mod retry;
 mod route_cache;
 mod route_hints;
@@ -110,6 +115,7 @@ pub use hot_regions::OverviewClient;
 pub use inspection::InspectionClient;
 pub use keyspaces::KeyspacesClient;
 pub use metasrv_core::id::{Epoch, RegionId};
+pub use metasrv_core::identity::{Identity, InstallationPin, ParseIdentityError};
 pub use metasrv_proto::admin as proto;
 pub use metasrv_proto::admin::KeyRange;
 pub use metasrv_proto::meta::{NodeInfo, Role};
@@ -118,6 +124,7 @@ pub use metasrv_trace::Context as TraceContext;
 pub use operations::OperationsClient;
 pub use probe::ConnectionFault;
 pub use registration::{FrontendOptions, FrontendTask};
+pub use request::{INSTALLATION_HEADER, is_misdirected, request_for};
 pub use route_cache::{RouteCache, RouteCacheCounts, RouteChanges};
 pub use route_table::{Route, RouteChange, RouteFollower, RouteState};
 pub use router::{CallError, Router};
@@ -138,6 +145,8 @@ pub use heartbeat::wall_clock_ms;
 pub use heartbeat_schedule::{
     BadInterval, HeartbeatSchedule, HeartbeatSchedule as Rhythm, dictated_interval, take_dictated_interval,
 };
+#[doc(hidden)]
+pub use request::MISDIRECTED_HEADER;
 #[doc(hidden)]
 pub use session::{NodeSession, SessionNode};
 #[doc(hidden)]

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use metasrv_core::identity::Identity;
 use metasrv_proto::admin::operations_client::OperationsClient as Stub;
 use metasrv_proto::admin::supervisor_client::SupervisorClient;
 use metasrv_proto::admin::{OfferStorageRequest, OfferStorageResponse, RecoverRequest, RecoverResponse};
@@ -20,8 +21,7 @@ impl MetaClient {
     /// Sets the installation that this node belongs to, unless one is known already. Call it before the first request.
     #[doc(hidden)]
     pub fn expect_installation(&self, installation: u64) {
-        // A client that knows another installation keeps that one.
-        let _ = self.check_installation("", installation);
+        self.expect_identity(Identity::new(installation, 0));
     }
 
     /// Describes this datanode's storage to the replica at `addr`. The SDK calls this while no leader accepts it.
@@ -70,6 +70,7 @@ async fn try_replicas(
         let mut stub = stub.max_decoding_message_size(caller.max_message_bytes());
         Ok(stub.recover(request.clone()).await?.into_inner())
     };
+    caller.client.choose_cluster().await?;
     let leader = caller.client.ask_leader().await;
     if request.progress_only {
         leader?;

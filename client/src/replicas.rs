@@ -2,6 +2,8 @@
 //!
 //! A client follows redirects, so it keeps working while its configured replicas are replaced one by one. Without the
 //! learned addresses, the first lost connection after that would strand it.
+//!
+//! A node keeps only the leader and the successor that it last named. Another cluster may get the address of a replica that has left.
 
 use std::collections::VecDeque;
 use std::time::Duration;

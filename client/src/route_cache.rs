@@ -128,6 +128,10 @@ pub(crate) struct RouteCacheState {
     pub(crate) table: RouteTable,
     /// When the routes were last known to be current.
     pub(crate) current_at: Option<Instant>,
+    /// A time at which the store still had the history of these routes.
+    pub(crate) confirmed_at: Option<Instant>,
+    /// The error that keeps the client from choosing a cluster, if waiting does not cure it.
+    pub(crate) refusal: Option<ClientError>,
     /// The last stream came from a replica that was cut off from the store.
     pub(crate) got_stale: bool,
     /// Address of the replica that is being watched.
@@ -261,7 +265,7 @@ impl RouteCache {
     /// Waits until the cache has loaded its first snapshot.
     ///
     /// # Errors
-    /// [`ClientError::TimedOut`] after `limit`.
+    /// [`ClientError::TimedOut`] after `limit`, or [`ClientError::SeveralClusters`].
     pub async fn ready(&self, limit: Duration) -> Result<(), ClientError> {
         self.wait_for_table(limit, |table| (table.revision() > 0).then_some(())).await
     }
@@ -314,8 +318,10 @@ impl RouteCache {
             loop {
                 moved.borrow_and_update();
                 if let Some(found) = look(&self.read_state().table) {
-                    return found;
+                    return Ok(found);
                 }
+                let refusal = self.read_state().refusal.clone();
+                refusal.map_or(Ok(()), Err)?;
                 if moved.changed().await.is_err() {
                     // Unreachable, because `self` keeps the sender alive.
                     std::future::pending::<()>().await;
@@ -326,7 +332,7 @@ impl RouteCache {
             what: "watch routes",
             after: limit,
             why: self.describe_state(),
-        })
+        })?
     }
 
     /// Describes the cache's revision and watch status, for error messages.

@@ -7,12 +7,14 @@
 //! | last part of a snapshot | replaces all routes atomically |
 //! | changes | applied in order, with drops after updates |
 //! | changes with a lower revision or epoch | rejected as a whole; the watcher then requests a snapshot from another replica |
+//! | snapshot of another lineage | replaces all routes, whatever its revision |
 //! | snapshot with a lower revision | rejected, unless the watch request carried the cached revision, in which case the replica has proof of a rollback |
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use metasrv_core::id::{Epoch, RegionId};
+use metasrv_core::identity::Identity;
 use metasrv_proto::admin::{self, WatchRoutesResponse};
 use metasrv_proto::key::{KeyIndex, PackedRange};
 
@@ -46,9 +48,16 @@ pub struct Route {
     /// Datanodes that have the region open, or are opening it, without the right to write: first the target
     /// of a running migration, then the region's followers. Use `state` to detect a migration.
     pub followers: Vec<RouteFollower>,
+    /// The cluster that sent this route. A request that follows the route names it to the datanode.
+    pub identity: Identity,
 }
 
 impl Route {
+    /// Returns the installation and lineage of the cluster that sent this route.
+    pub fn identity(&self) -> Identity {
+        self.identity
+    }
+
     /// Returns the region's id as the typed [`RegionId`] that the datanode SDK uses.
     pub fn region(&self) -> RegionId {
         RegionId(self.region_id)
@@ -124,6 +133,10 @@ pub(crate) struct RouteTable {
     /// Number of those that had a route at the last collection.
     tls_nodes_in_use: usize,
     revision: u64,
+    /// The cluster that sent the latest message.
+    sender: Identity,
+    /// The cluster that the routes and the revision belong to.
+    identity: Identity,
     /// The parts of a snapshot that is still being received.
     staged: Option<PartialSnapshot>,
     /// Whether the watched replica knows the table's revision. Only then is a snapshot with a lower revision
@@ -188,6 +201,11 @@ impl RouteTable {
         self.revision
     }
 
+    /// Returns the cluster that the routes and the revision belong to.
+    pub(crate) fn identity(&self) -> Identity {
+        self.identity
+    }
+
     /// Returns how many snapshots lowered the revision or an epoch, which indicates a rollback of the store.
     pub(crate) fn set_backs(&self) -> u64 {
         self.set_backs
@@ -209,6 +227,7 @@ impl RouteTable {
         &mut self,
         message: WatchRoutesResponse,
     ) -> Result<Vec<RouteChange>, RouteUpdateError> {
+        self.sender = Identity::new(message.installation, message.lineage);
         let WatchRoutesResponse { revision, snapshot, complete, changed, dropped_region_ids, .. } = message;
         self.collect_tls_nodes();
         if !snapshot {
@@ -287,7 +306,7 @@ impl RouteTable {
                 told.push(RouteChange::Dropped { region_id });
             }
         }
-        self.revision = revision;
+        (self.revision, self.identity) = (revision, self.identity.or(self.sender));
         self.replica_knows_revision = true;
         Ok(told)
     }
@@ -297,12 +316,13 @@ impl RouteTable {
         revision: u64,
         PartialSnapshot { routes: staged, followers, by_key, names }: PartialSnapshot,
     ) -> Result<Vec<RouteChange>, RouteUpdateError> {
-        if revision < self.revision && !self.replica_knows_revision {
+        let is_other_cluster = !self.identity.matches(self.sender);
+        if revision < self.revision && !self.replica_knows_revision && !is_other_cluster {
             return Err(RouteUpdateError::LowerSnapshot { ours: self.revision, theirs: revision });
         }
         let went_back =
             |route: &Route| self.get(route.region_id).is_some_and(|before| route.epoch < before.epoch);
-        if revision < self.revision || staged.values().any(went_back) {
+        if is_other_cluster || revision < self.revision || staged.values().any(went_back) {
             self.set_backs = self.set_backs.saturating_add(1);
         }
         let changed = staged.values().filter(|route| self.get(route.region_id) != Some(route));
@@ -313,7 +333,7 @@ impl RouteTable {
             told = vec![RouteChange::Replaced];
         }
         (self.routes, self.followers, self.by_key, self.names) = (staged, followers, by_key, names);
-        self.revision = revision;
+        (self.revision, self.identity) = (revision, self.sender);
         self.replica_knows_revision = true;
         self.snapshots = self.snapshots.saturating_add(1);
         Ok(told)
@@ -344,6 +364,7 @@ impl RouteTable {
             revision: route.revision,
             state,
             followers,
+            identity: self.sender,
         }
     }
 

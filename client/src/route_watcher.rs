@@ -4,20 +4,23 @@
 //! | --- | --- |
 //! | ends, or cannot be opened | at once, or after a backoff if all replicas have failed in a row |
 //! | is silent for 3 s | at once, because a replica sends a keep-alive message every second |
-//! | comes from another installation | and ignores the message |
+//! | comes from another installation, or from a copy | and ignores the message, unless the client joins that copy |
 //! | lowers the revision or an epoch | and requests a full snapshot |
 //! | starts with a snapshot of a lower revision | and sends the cached revision, so that the replica must prove a rollback of the store |
 //!
-//! The watcher also requests a full snapshot if the cache has not been current for 30 s. In that time the
-//! store may have been restored from a backup, and reached the same revisions through different changes.
+//! A store that was rolled back can reach the same revisions through different changes. A rollback makes every replica list the
+//! store again. The watcher therefore resumes only at a replica whose last list is older than the store's last confirmation of
+//! the cached routes. Older replicas report neither time, so a cache that has not been current for 30 s never resumes.
 //!
 //! A replica that is cut off from the store sends its last routes with their age, and ends the stream. After
 //! such a message, the watcher resumes regardless of age, or it would load a full snapshot on each attempt.
 //! It requests a full snapshot once a replica is current again.
 
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use metasrv_core::guard::Safeguard;
+use metasrv_core::identity::Identity;
 use metasrv_proto::admin::routes_client::RoutesClient;
 use metasrv_proto::admin::{WatchRoutesRequest, WatchRoutesResponse};
 use rand::seq::SliceRandom as _;
@@ -25,6 +28,7 @@ use tokio::time::Instant;
 use tonic::Streaming;
 use tracing::{debug, warn};
 
+use crate::belonging::Claim;
 use crate::channels::PooledChannel;
 use crate::client::MetaClient;
 use crate::error::ClientError;
@@ -66,9 +70,12 @@ impl RouteCacheWatcher {
         let mut round = Vec::new();
         let mut going_on = ResumePolicy::IfFresh;
         loop {
-            if round.is_empty() {
-                round = self.client.replicas();
-                round.shuffle(&mut rand::rng());
+            if !self.choose_cluster().await {
+                waits.wait().await;
+                continue;
+            }
+            if self.client.follow_successor().await || round.is_empty() {
+                round = self.shuffled_replicas();
             }
             let Some(peer) = round.pop() else { return };
             let began = Instant::now();
@@ -86,13 +93,31 @@ impl RouteCacheWatcher {
             if began.elapsed() >= STABLE_STREAM_TIME {
                 waits.reset();
                 // Try the other replicas first, and the one that just ended last.
-                round = self.client.replicas().into_iter().filter(|other| *other != peer).collect();
-                round.shuffle(&mut rand::rng());
+                round = self.shuffled_replicas().into_iter().filter(|other| *other != peer).collect();
                 round.insert(0, peer);
             } else if round.is_empty() {
                 waits.wait().await;
             }
         }
+    }
+
+    /// Returns whether the client may watch a replica. Otherwise records the reason.
+    async fn choose_cluster(&self) -> bool {
+        let error = self.client.choose_cluster().await.err();
+        let is_chosen = error.is_none();
+        self.shared.update(|known| {
+            error.iter().for_each(|error| known.last_stream_end = error.to_string());
+            known.refusal = error.filter(|error| !error.is_retryable());
+        });
+        is_chosen
+    }
+
+    /// Returns the replicas in the order of a stack, with the configured ones on top.
+    fn shuffled_replicas(&self) -> Vec<String> {
+        let mut replicas = self.client.replicas();
+        replicas.shuffle(&mut rand::rng());
+        replicas.sort_by_key(|addr| self.client.peers().contains(addr));
+        replicas
     }
 
     /// Applies route updates from one replica until the stream fails, and returns the reason.
@@ -115,11 +140,9 @@ impl RouteCacheWatcher {
         going_on: ResumePolicy,
     ) -> RouteWatchEnd {
         let (after_revision, is_outdated) = self.prepare_stream(going_on);
-        let request = WatchRoutesRequest {
-            cluster_id: self.cluster_id,
-            after_revision,
-            installation: self.client.installation(),
-        };
+        let (Identity { installation, lineage }, began) = (self.client.identity(), Instant::now());
+        let request =
+            WatchRoutesRequest { cluster_id: self.cluster_id, after_revision, installation, lineage };
         let mut stub = RoutesClient::new(lent.channel.clone())
             .max_decoding_message_size(self.client.config().max_message_bytes);
         let limit = self.client.config().timeouts.handshake;
@@ -137,8 +160,12 @@ impl RouteCacheWatcher {
                 Ok(message) => message,
                 Err(error) => return RouteWatchEnd::Failed(error),
             };
-            if let Err(error) = self.client.check_installation(peer, message.installation) {
+            let sender = Identity::new(message.installation, message.lineage);
+            if let Err(error) = self.client.check_claim(peer, &Claim::of(sender)) {
                 return RouteWatchEnd::Failed(error);
+            }
+            if !message.snapshot && !self.continues_cache(&message, sender, first) {
+                return RouteWatchEnd::Outdated;
             }
             if std::mem::take(&mut first) {
                 if is_outdated && !message.snapshot && message.age_ms == 0 {
@@ -151,11 +178,28 @@ impl RouteCacheWatcher {
                     known.replica = Some(peer.to_owned());
                 });
             }
+            let (confirmed_at, is_current) = (confirmation(&message, began), message.age_ms == 0);
             if let Err(refusal) = self.shared.apply(message) {
                 warn!(peer, %refusal, "rejected a route update");
                 return RouteWatchEnd::Refused(refusal);
             }
+            if confirmed_at.is_some() {
+                self.shared.state.write().unwrap_or_else(PoisonError::into_inner).confirmed_at = confirmed_at;
+            }
+            if is_current {
+                self.client.record_route_contact();
+            }
         }
+    }
+
+    /// Returns whether the changes in `message` belong to the same history as the cached routes.
+    fn continues_cache(&self, message: &WatchRoutesResponse, sender: Identity, is_first: bool) -> bool {
+        let known = self.shared.state.read().unwrap_or_else(PoisonError::into_inner);
+        let since_list = Duration::from_millis(message.listed_ms_ago);
+        let has_watched =
+            since_list.is_zero() || known.confirmed_at.is_some_and(|at| at.elapsed() < since_list);
+        known.table.identity().matches(sender)
+            && (!is_first || has_watched || !Safeguard::ResumeNeedsOneHistory.is_enabled())
     }
 
     /// Prepares the table for a new stream. Returns the revision to resume from, and whether the routes are
@@ -170,13 +214,30 @@ impl RouteCacheWatcher {
                 ResumePolicy::IfFresh => is_fresh || known.got_stale,
                 ResumePolicy::Never => false,
             };
-            if goes_on {
+            if goes_on && known.table.identity().matches(self.client.identity()) {
                 after = known.table.revision();
             }
             known.table.begin_stream(after);
         });
         (after, is_outdated)
     }
+}
+
+/// Returns when the store confirmed the routes that the cache has after `message`, of a stream that was requested at `began`.
+/// The time of arrival would be too late for a message that has waited in a buffer. A message with changes may have successors,
+/// and confirms nothing.
+fn confirmation(message: &WatchRoutesResponse, began: Instant) -> Option<Instant> {
+    let is_keep_alive = message.changed.is_empty() && message.dropped_region_ids.is_empty();
+    if !message.complete || !(message.snapshot || is_keep_alive) {
+        return None;
+    }
+    if message.listed_ms_ago == 0 {
+        return Instant::now().checked_sub(Duration::from_millis(message.age_ms));
+    }
+    let offset = Duration::from_millis(message.confirmed_after_ms.unsigned_abs());
+    let at =
+        if message.confirmed_after_ms < 0 { began.checked_sub(offset) } else { began.checked_add(offset) };
+    at.map(|at| at.min(Instant::now()))
 }
 
 async fn next_message(
@@ -203,7 +264,7 @@ enum RouteWatchEnd {
     Failed(ClientError),
     #[error("{0}")]
     Refused(RouteUpdateError),
-    #[error("the cached routes are too old to resume the watch")]
+    #[error("the cached routes may be from another history of the store")]
     Outdated,
 }
 

@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use metasrv_core::file_system;
+use metasrv_core::identity::Identity;
 use metasrv_proto::admin::DirectoryLock;
 use rustix::fs::{FlockOperation, flock, fstatfs};
 
@@ -32,6 +33,7 @@ const LAST_STORAGE_FILE: &str = "last-storage";
 /// | `LOCK` | Locked by the running process. The kernel releases the lock on any exit |
 /// | `identity` | A random id, written once, as 16 hexadecimal digits |
 /// | `installation` | Id of the metasrv installation that the datanode belongs to, as 16 hexadecimal digits |
+/// | `lineage` | The lineage of that installation's cluster, as 16 hexadecimal digits |
 /// | `last-storage` | Id and mount point of the storage that last held the regions |
 #[derive(Debug)]
 pub struct DataDirectory {
@@ -113,6 +115,27 @@ impl DataDirectory {
             return Ok(());
         }
         self.write_atomically("installation", &format!("{installation:016x}"))
+    }
+
+    /// Returns the cluster that this datanode last belonged to. Pass it to
+    /// [`MetaClient::expect_identity`](metasrv_client::MetaClient::expect_identity), so that a restart joins no copy.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read or does not hold a valid id.
+    pub fn cluster(&self) -> Result<Identity> {
+        read_cluster(&self.path)
+    }
+
+    /// Durably records the cluster that this datanode belongs to. Call it again whenever the client's identity changes.
+    ///
+    /// # Errors
+    /// As for [`DataDirectory::remember`].
+    pub fn remember_cluster(&self, identity: Identity) -> Result<()> {
+        // The lineage counts only beside an installation, so it is written first.
+        if identity.lineage != 0 && read_hex_id(&self.path, "lineage")? != identity.lineage {
+            self.write_atomically("lineage", &format!("{:016x}", identity.lineage))?;
+        }
+        self.remember(identity.installation)
     }
 
     /// Returns the id and mount point of the storage that last held the regions.
@@ -208,6 +231,14 @@ pub fn read_installation(directory: &Path) -> Result<u64> {
     read_hex_id(directory, "installation")
 }
 
+/// Reads the installation and the lineage from a data directory without locking it.
+pub(crate) fn read_cluster(directory: &Path) -> Result<Identity> {
+    match read_installation(directory)? {
+        0 => Ok(Identity::UNKNOWN),
+        installation => Ok(Identity::new(installation, read_hex_id(directory, "lineage")?)),
+    }
+}
+
 /// Reads a non-zero id of 16 hexadecimal digits from a file. Returns 0 if the file does not exist.
 fn read_hex_id(directory: &Path, name: &str) -> Result<u64> {
     let path = directory.join(name);
@@ -240,7 +271,9 @@ mod tests {
         first.remember(0xfeed).unwrap();
         drop(first);
         let second = DataDirectory::open(place.path()).unwrap();
-        assert_eq!(second.installation().unwrap(), 0xfeed);
+        assert_eq!(second.cluster().unwrap(), Identity::new(0xfeed, 0));
+        second.remember_cluster(Identity::new(0xfeed, 7)).unwrap();
+        assert_eq!(second.cluster().unwrap(), Identity::new(0xfeed, 7));
         std::fs::write(place.path().join("installation"), "nonsense").unwrap();
         assert_eq!(second.installation().unwrap_err().kind(), ErrorKind::InvalidData);
     }

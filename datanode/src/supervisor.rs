@@ -26,7 +26,7 @@ use tokio::signal::unix::{Signal as Signals, SignalKind, signal};
 use tokio::task::JoinSet;
 
 use crate::clock::SystemClock;
-use crate::directory::read_installation;
+use crate::directory::read_cluster;
 use crate::heartbeat::task::new_incarnation;
 
 /// Delays before restarting a worker. The first is negligible next to a failover. The maximum limits the load
@@ -160,9 +160,10 @@ impl Supervisor {
     }
 
     fn certificate(&self, incarnation: Incarnation, status: ExitStatus) -> CertifyEndRequest {
-        let installation = self.data_path.as_deref().map_or(Ok(0), read_installation);
+        let cluster = self.data_path.as_deref().and_then(|path| read_cluster(path).ok()).unwrap_or_default();
+        self.client.expect_identity(cluster);
         CertifyEndRequest {
-            installation: installation.unwrap_or(0),
+            installation: cluster.installation,
             ..exit_certificate(&self.client, incarnation, status)
         }
     }

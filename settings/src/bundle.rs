@@ -11,6 +11,9 @@ use crate::value::list;
 /// Name of the file that lists the replicas' addresses.
 pub const REPLICAS_FILE: &str = "replicas";
 
+/// Name of the file with the expected installation. The bundles of earlier versions lack it.
+pub const INSTALLATION_FILE: &str = "installation";
+
 /// Names of the files for the settings `tls-ca`, `tls-certificate` and `tls-key`.
 pub const TLS_FILES: [&str; 3] = ["ca.pem", "client.pem", "client.key"];
 
@@ -25,6 +28,8 @@ pub struct Bundle {
     pub replicas: String,
     /// The paths of [`TLS_FILES`].
     pub files: [PathBuf; 3],
+    /// The value for the setting `installation`.
+    pub installation: Option<String>,
 }
 
 /// Returns the directory of the user's installed bundle, or `None` if the user has no home.
@@ -83,5 +88,12 @@ fn read(directory: &Path) -> Result<Option<Bundle>, String> {
         false => Ok(replicas),
     });
     let replicas = replicas.map_err(|why| format!("{}: {why}", path.display()))?;
-    Ok(Some(Bundle { replicas, files: TLS_FILES.map(|name| directory.join(name)) }))
+    let path = directory.join(INSTALLATION_FILE);
+    let installation = match std::fs::read(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error.to_string()),
+        Ok(bytes) => decode(&bytes).map(|text| Some(text.trim().to_owned())),
+    };
+    let installation = installation.map_err(|why| format!("{}: {why}", path.display()))?;
+    Ok(Some(Bundle { replicas, files: TLS_FILES.map(|name| directory.join(name)), installation }))
 }

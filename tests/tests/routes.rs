@@ -71,6 +71,15 @@ async fn every_change_is_seen_across_the_death_of_the_leader() {
     let fleet = Fleet::start(1..=3, &cluster.addrs(), INTERVAL);
     cluster.connected(&[1, 2, 3]).await;
     cluster.create_regions(10, None).await;
+    // A watch resumes only with routes that etcd has confirmed after the replica's list, and it confirms them once a second.
+    for addr in cluster.addrs() {
+        let mut stream = RoutesClient::new(channel(&addr))
+            .watch(WatchRoutesRequest::default())
+            .await
+            .unwrap()
+            .into_inner();
+        while stream.message().await.unwrap().unwrap().listed_ms_ago < 2_000 {}
+    }
     let watch = RouteWatch::start(8, &cluster.addrs(), &etcd, "/metasrv");
     for cache in watch.frontends() {
         cache.ready(LONG).await.unwrap();

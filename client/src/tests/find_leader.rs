@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use metasrv_fakes::replica::{FakeMetasrv, SilentPeer, eventually, reserved_addr, within};
+use metasrv_fakes::replica::{FakeMetasrv, INSTALLATION, SilentPeer, eventually, reserved_addr, within};
 use metasrv_proto::meta::Role;
 
 use super::{client, client_with};
-use crate::{ClientError, Leader, MetaClient, MetaClientConfig};
+use crate::{ClientError, Identity, Leader, MetaClient, MetaClientConfig};
 
 fn leader(addr: &str, term: u64) -> Leader {
     Leader { addr: addr.to_owned(), term }
@@ -152,6 +152,7 @@ async fn where_nobody_leads_one_question_at_a_time_waits_for_that_to_change() {
     let client = client_with(fakes.each_ref().map(|fake| fake.addr.as_str()), Role::Datanode, |config| {
         config.timeouts.ask = Duration::from_secs(15);
     });
+    client.expect_identity(Identity::new(INSTALLATION, 1));
     client.ask_leader().await.expect_err("nobody leads");
     assert_eq!(asked(), 3);
     for fake in &fakes {
@@ -172,6 +173,7 @@ async fn a_leader_that_answers_for_itself_is_believed_at_once() {
     following.set_leader(Some((&leading.addr, 3)));
     following.set_reply_delay(Duration::from_secs(3_600));
     let client = client([leading.addr.as_str(), &following.addr]);
+    client.expect_identity(Identity::new(INSTALLATION, 1));
     client.forget_leader(&leader(&leading.addr, 3));
     let found = within("it is found", client.ask_leader()).await;
     assert_eq!(found.expect("the same one"), leader(&leading.addr, 3));
@@ -225,8 +227,8 @@ async fn another_installation_is_refused_by_all_clones() {
     assert!(error.to_string().contains("another metasrv installation"), "{error}");
     assert_eq!(client.highest_term(), 0, "nothing was learned from it");
     let client = super::client([ours.addr.as_str(), &theirs.addr]);
-    client.ask_leader().await.expect("the first one that answers");
-    assert_ne!(client.clone().installation(), 0);
+    client.ask_leader().await.expect_err("the replicas disagree");
+    assert_eq!(client.clone().installation(), 0);
 }
 
 /// Returns a client that has learned of a leader from its only configured replica, which is now gone.
@@ -251,7 +253,7 @@ async fn a_leader_and_its_successor_are_found_after_the_configured_replicas_are_
     let next = FakeMetasrv::start().await;
     next.set_installation(7);
     next.set_leader(Some((&next.addr, 3)));
-    client.set_standby(&next.addr);
+    client.set_standby(&new.addr, Some(&next.addr));
     client.forget_leader(&leader(&new.addr, 2));
     new.kill();
     assert_eq!(client.find_leader(Duration::from_secs(20)).await.expect("a leader"), leader(&next.addr, 3));

@@ -1,6 +1,7 @@
 //! Tests of the client against fake replicas and in-memory datanodes.
 
 mod admin;
+mod belonging;
 mod call_many;
 mod fake_regions;
 mod find_leader;

@@ -104,13 +104,48 @@ fn node(cache: &RouteCache, region: u64) -> Option<(u64, u64)> {
     cache.get(region).map(|route| (route.node_id, route.epoch))
 }
 
+/// The store was rolled back and has passed the cached revision again, so only the time of the replica's list shows it.
+#[tokio::test]
+async fn a_cache_resumes_only_at_a_replica_that_has_watched_the_store_meanwhile() {
+    let mut replica = Replica::start().await;
+    let cache = client([replica.fake.addr.as_str()]).route_cache(0);
+    let listed =
+        |listed_ms_ago, message| WatchRoutesResponse { listed_ms_ago, confirmed_after_ms: -2_000, ..message };
+    replica.watched().await.send(listed(3_600_000, snapshot(5, vec![route(1, 1, 1)]))).await;
+    replica.watched().await.send(listed(3_600_000, changes(7, vec![route(2, 1, 1)]))).await;
+    replica.watched().await.send(listed(1_000, changes(9, vec![route(3, 1, 1)]))).await;
+    let watched = replica.watched().await;
+    assert_eq!((watched.request.after_revision, cache.len()), (0, 2));
+    watched.send(listed(1_000, snapshot(9, vec![route(3, 1, 1)]))).await;
+    cache.wait_for_revision(9, WAIT_TIMEOUT).await.unwrap();
+    assert_eq!((node(&cache, 1), node(&cache, 3)), (None, Some((1, 1))));
+}
+
+#[tokio::test]
+async fn a_cache_follows_a_restore_to_a_lower_revision() {
+    let mut replica = Replica::start().await;
+    let cache = client([replica.fake.addr.as_str()]).route_cache(0);
+    let of = |lineage, message| WatchRoutesResponse { lineage, ..message };
+    replica.watched().await.send(of(1, snapshot(50, vec![route(1, 1, 1)]))).await;
+    replica.fake.set_lineage(2, 1);
+    replica.watched().await.send(of(2, changes(60, vec![route(2, 1, 1)]))).await;
+    let watched = replica.watched().await;
+    assert_eq!((watched.request.after_revision, watched.request.lineage, cache.len()), (0, 2, 1));
+    watched.send(of(2, snapshot(4, vec![route(3, 1, 1)]))).await;
+    let route = cache.wait_for(3, WAIT_TIMEOUT, |route| route.is_some()).await.unwrap().unwrap();
+    assert_eq!((route.identity().lineage, cache.len(), cache.counts().set_backs), (2, 1, 1));
+}
+
 /// Checks that the cache resumes at its revision on another replica when the watched replica dies.
 #[tokio::test]
 async fn a_cache_goes_on_at_its_revision_when_its_replica_dies() {
     let mut replicas = [Replica::start().await, Replica::start().await];
     let cache = client([replicas[0].fake.addr.as_str(), &replicas[1].fake.addr]).route_cache(3);
     let (first, watched) = either(&mut replicas).await;
-    assert_eq!(watched.request, WatchRoutesRequest { cluster_id: 3, after_revision: 0, installation: 0 });
+    assert_eq!(
+        watched.request,
+        WatchRoutesRequest { cluster_id: 3, after_revision: 0, installation: INSTALLATION, lineage: 0 }
+    );
     watched.send(snapshot(5, vec![route(1, 1, 1)])).await;
     cache.ready(WAIT_TIMEOUT).await.unwrap();
     let mut seen = cache.watch();
@@ -120,7 +155,8 @@ async fn a_cache_goes_on_at_its_revision_when_its_replica_dies() {
     let (dying, mut next) = if first == 0 { (one, other) } else { (other, one) };
     dying.fake.kill();
     let watched = next.watched().await;
-    let resumed = WatchRoutesRequest { cluster_id: 3, after_revision: 7, installation: INSTALLATION };
+    let resumed =
+        WatchRoutesRequest { cluster_id: 3, after_revision: 7, installation: INSTALLATION, lineage: 0 };
     assert_eq!(watched.request, resumed);
     assert_eq!(node(&cache, 1), Some((2, 2)), "what is known stays known meanwhile");
     watched.send(changes(9, vec![route(1, 1, 3)])).await;

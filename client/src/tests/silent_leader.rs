@@ -143,7 +143,7 @@ async fn a_silent_leader_gets_a_new_connection_beside_the_standby() {
     standby.set_leader(Some((&leader.addr, 1)));
     let client = client([leader.addr.as_str(), &standby.addr]);
     let (mut sender, stream, _theirs) = opened(&client, &mut leader, 1).await;
-    client.set_standby(&standby.addr);
+    client.set_standby(&client.peers()[0], Some(&standby.addr));
     client.warm_connection(&standby.addr).await;
     client.channels().reopen(&leader.addr).await.expect("a second connection");
     sender.send(HeartbeatRequest::default()).await.expect("sent");

@@ -196,6 +196,12 @@ const SETTINGS: &[Setting] = &[
     ),
     setting("cluster-id", "N", Some("0"), "Id of the cluster, which is a namespace for datanode ids"),
     setting(
+        "installation",
+        "ID",
+        None,
+        "Use only replicas of this installation: its id, or the first 8 digits",
+    ),
+    setting(
         "heartbeat-interval",
         "DURATION",
         Some("1s"),
@@ -320,7 +326,8 @@ const SIDECAR_ONLY: &[Setting] = &[
 ];
 
 /// The settings that `datanode sidecar` shares with `datanode run`.
-const SIDECAR_SHARED: [&str; 10] = [
+const SIDECAR_SHARED: [&str; 11] = [
+    "installation",
     "tls-ca",
     "tls-key",
     "tls-clients",
@@ -406,7 +413,7 @@ some_flags! {
 
 some_flags! {
     /// The settings of a connection to metasrv.
-    ConnectionFlags, ["metasrv", "cluster-id", "tls-ca", "tls-certificate", "tls-key"]
+    ConnectionFlags, ["metasrv", "cluster-id", "installation", "tls-ca", "tls-certificate", "tls-key"]
 }
 
 /// The flags of a command that calls metasrv.
@@ -466,12 +473,14 @@ impl Reader {
         // An explicit address may belong to another cluster than metactl's certificates.
         if named.is_none() && self.text("metasrv").is_none() {
             self.fall_back_to_metactl(&["metasrv"]);
+            self.fall_back_to_metactl(&["installation"]);
             self.fall_back_to_metactl(&TLS_FILE_SETTINGS);
         }
         match bundle::find(named, self.text("metasrv").as_deref(), self.text("tls-ca").is_some()) {
             Ok(None) => {}
             Ok(Some(bundle)) => {
                 self.settings.derive("metasrv", bundle.replicas);
+                bundle.installation.into_iter().for_each(|id| self.settings.derive("installation", id));
                 for (name, path) in TLS_FILE_SETTINGS.into_iter().zip(bundle.files) {
                     self.settings.derive(name, path.display().to_string());
                 }

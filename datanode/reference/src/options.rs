@@ -196,6 +196,7 @@ impl Options {
         let supervised = reader.get("supervised", value::boolean).unwrap_or(false);
         let renewal_lane = reader.get("renewal-lane", value::auto_or_off).unwrap_or(true);
         let cluster_id = reader.get("cluster-id", value::number);
+        let pin = reader.get("installation", str::parse);
         let log_level = reader.get("log-level", log_filter);
         let log_format = reader.get("log-format", LogFormat::parse).unwrap_or(LogFormat::Text);
         let holder = CertificateSubject { cluster_id, node_id, host: advertise_addr.as_deref() };
@@ -226,7 +227,7 @@ impl Options {
             return Err(reader.problems);
         }
         let mut client = MetaClientConfig::new(metasrv, Role::Datanode, node_id);
-        client.cluster_id = cluster_id;
+        (client.cluster_id, client.pin) = (cluster_id, pin);
         client.tls = secure.client.clone();
         Ok(Settings {
             grpc_addr,

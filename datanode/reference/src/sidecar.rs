@@ -142,6 +142,7 @@ impl SidecarOptions {
         let tls = DatanodeTls::read(&mut reader, None);
         (client.cluster_id, client.tls) =
             (reader.get("cluster-id", value::number).unwrap_or_default(), tls.client);
+        client.pin = reader.get("installation", str::parse);
         let host = reader.text("host").unwrap_or_else(|| crate::describe_this_process().hostname);
         client.trace = std::mem::take(&mut client.trace).with_actor(&format!("{name}@{host}"));
         let client = MetaClient::try_new(client).map_err(|error| vec![error.to_string()])?;

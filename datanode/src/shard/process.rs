@@ -31,6 +31,12 @@ const SETTINGS: &[Setting] = &[
     ),
     setting("database", "URL", None, "Connection string of the store"),
     setting("cluster-id", "N", Some("0"), "Id of the cluster, which is a namespace for node ids"),
+    setting(
+        "installation",
+        "ID",
+        None,
+        "Use only replicas of this installation: its id, or the first 8 digits",
+    ),
     setting("zone", "NAME", None, "Label for nodes that can fail together, such as those in one rack"),
     setting("host", "NAME", None, "Name of this node's machine. metasrv spreads regions over machines"),
     setting(
@@ -144,6 +150,7 @@ impl Process {
 
         let mut config = MetaClientConfig::new(peers, Role::Datanode, node_id);
         config.cluster_id = settings.required("cluster-id", value::number)?;
+        config.pin = settings.optional("installation", str::parse)?;
         config.tls = files.clone().map(ClientTls::new).transpose().map_err(Error::failed)?;
         let client = MetaClient::try_new(config).map_err(Error::failed)?;
         let tcp = TcpListener::bind(listen).await;

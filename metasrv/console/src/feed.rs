@@ -1,13 +1,16 @@
 //! Watches all replicas and combines their reports into about one [`View`] per second. All browsers are
 //! served from that view, so their number does not affect the load on the replicas.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_base::clock::{wall_clock_before, wall_clock_ms};
+use metasrv_core::cluster_choice::describe_disagreement;
 use metasrv_core::health_verdict::Verdict;
-use metasrv_proto::admin::{Assessment, ListMembersResponse};
+use metasrv_core::identity::{Identity, InstallationPin};
+use metasrv_proto::admin::{Assessment, GetStatusResponse, ListMembersResponse};
+use metasrv_report::clusters::find_strangers;
 use metasrv_report::status::Overview;
 use metasrv_report::survey::{MAX_ELECTION_TIME, Replica, Survey};
 use metasrv_report::verdict;
@@ -36,6 +39,12 @@ struct WatchedReplica {
     task: AbortHandle,
 }
 
+impl WatchedReplica {
+    fn report(&self) -> Option<&Report> {
+        self.last_report.as_ref()?.as_ref().ok()
+    }
+}
+
 #[derive(Default)]
 struct Feed {
     /// The watched replicas, with the seeds first.
@@ -54,12 +63,19 @@ struct Feed {
     members: Vec<MemberRow>,
     /// Wall-clock time of the last report from any replica. 0 if there was none.
     reported_at_ms: u64,
+    /// The configured addresses, and the expected installation.
+    expected: (Vec<String>, Option<InstallationPin>),
+    /// The replicas of other clusters, each with a description. Their reports are ignored.
+    strangers: BTreeMap<String, String>,
+    /// A description, if the configured replicas belong to several clusters. All reports are then ignored.
+    disagreement: Option<String>,
 }
 
 /// Watches the replicas and publishes views of the cluster. Never returns.
 pub async fn follow(console: &Console) {
     let (sender, mut news) = mpsc::channel(MAX_REPLICAS);
-    let mut feed = Feed { activity: console.activity.clone(), ..Feed::default() };
+    let expected = (console.options.replicas.seeds.clone(), console.options.replicas.pin);
+    let mut feed = Feed { activity: console.activity.clone(), expected, ..Feed::default() };
     let mut due = Instant::now() + MAX_VIEW_INTERVAL;
     loop {
         feed.find_replicas(&console.options.replicas, &sender);
@@ -79,7 +95,31 @@ pub async fn follow(console: &Console) {
 
 impl Feed {
     fn reports(&self) -> impl Iterator<Item = &Report> {
-        self.watched.iter().filter_map(|replica| replica.last_report.as_ref()?.as_ref().ok())
+        let own = self.watched.iter().filter(|replica| !self.strangers.contains_key(&replica.addr));
+        own.filter_map(WatchedReplica::report)
+    }
+
+    /// Finds the replicas whose latest reports are from another cluster.
+    fn update_strangers(&mut self) {
+        let statuses: Vec<_> =
+            self.watched.iter().filter_map(|it| Some((it.addr.as_str(), &it.report()?.status))).collect();
+        (self.strangers, self.disagreement) =
+            match find_strangers(&statuses, &self.expected.0, self.expected.1) {
+                Ok(strangers) => (strangers.into_iter().collect(), None),
+                Err(all) => {
+                    self.cached_fleet = None;
+                    let describe = |(addr, status): &(&str, &GetStatusResponse)| {
+                        (
+                            (*addr).to_owned(),
+                            format!(
+                                "{addr}: belongs to {}",
+                                Identity::new(status.installation, status.lineage)
+                            ),
+                        )
+                    };
+                    (statuses.iter().map(describe).collect(), Some(describe_disagreement(&all)))
+                }
+            };
     }
 
     /// Starts watching the seeds and all reported members, and stops watching former members. No replica is
@@ -116,7 +156,10 @@ impl Feed {
         let highest = self.reports().filter_map(term).max();
         let Some(replica) = self.watched.iter_mut().find(|it| it.addr == addr) else { return false };
         let led = matches!(&replica.last_report, Some(Ok(report)) if term(report).is_some());
-        let said = replica.last_report.insert(said).as_ref().ok();
+        replica.last_report = Some(said);
+        self.update_strangers();
+        let own = self.watched.iter().find(|it| it.addr == addr && !self.strangers.contains_key(&addr));
+        let said = own.and_then(WatchedReplica::report);
         if said.is_some() {
             self.reported_at_ms = wall_clock_ms();
         }
@@ -154,6 +197,9 @@ impl Feed {
 
     fn view(&mut self) -> View {
         let replica = |WatchedReplica { addr, last_report: said, .. }: &WatchedReplica| {
+            if let Some(why) = self.strangers.get(addr) {
+                return Some(Replica::new(addr.clone(), Err(why.clone()), ListMembersResponse::default()));
+            }
             Some(match said.as_ref()? {
                 Ok(Report { status, members, missing, .. }) => {
                     let listed =
@@ -199,6 +245,9 @@ impl Feed {
             }
             status
         };
+        if let Some(why) = &self.disagreement {
+            return unknown(why);
+        }
         if verdict::etcd_cause(survey).is_some_and(|cause| cause.code == "etcd_silent") {
             return Overview::from_survey(survey);
         }
@@ -228,8 +277,6 @@ impl Feed {
 
 #[cfg(test)]
 mod tests {
-    use metasrv_proto::admin::GetStatusResponse;
-
     use super::*;
 
     /// Checks that an election is not shown as an outage, does not hide an existing outage, and becomes an

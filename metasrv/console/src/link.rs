@@ -37,6 +37,8 @@ pub struct Replicas {
     /// Whether to fall back to other RPCs for older replicas that lack the `Overview` service. Those RPCs
     /// reject a replica's certificate, and count the rejection towards an alert.
     pub allow_legacy_calls: bool,
+    /// The expected installation. The replicas of all others are not shown.
+    pub pin: Option<metasrv_core::identity::InstallationPin>,
 }
 
 impl Replicas {
@@ -47,6 +49,7 @@ impl Replicas {
             seeds,
             local_services: None,
             allow_legacy_calls: true,
+            pin: None,
         }
     }
 

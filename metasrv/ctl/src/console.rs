@@ -11,8 +11,11 @@ use crate::survey;
 pub async fn serve(session: &Session) -> Result<(), Failure> {
     // Fail here on a wrong address or certificate, instead of serving an empty page.
     survey::query_all(session).await?;
-    let replicas =
-        console::Replicas::new(session.client.peers().to_vec(), session.client.config().tls.clone());
+    let config = session.client.config();
+    let replicas = console::Replicas {
+        pin: config.pin,
+        ..console::Replicas::new(session.client.peers().to_vec(), config.tls.clone())
+    };
     let started = console::bind_loopback(replicas, user_at_host(), None).await;
     let (link, serving) = started.map_err(|why| Failure::new(Exit::Failed, why))?;
     print(&render_value(&serde_json::json!({ "url": link }), |_, _| format!("{link}\n"), session.format)?)?;

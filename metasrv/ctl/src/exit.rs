@@ -143,7 +143,10 @@ fn exit_code_for(error: &ClientError) -> Exit {
         ClientError::NoLeader { .. } => Exit::Unhealthy,
         ClientError::NotFound(_) => Exit::NotFound,
         // `OtherInstallation` is the client's own safety check against mixing two installations.
-        ClientError::Refused(_) | ClientError::OtherInstallation { .. } => Exit::Refused,
+        ClientError::Refused(_)
+        | ClientError::OtherInstallation { .. }
+        | ClientError::OtherLineage { .. }
+        | ClientError::SeveralClusters { .. } => Exit::Refused,
         ClientError::TimedOut { .. } => Exit::TimedOut,
         ClientError::NotLeader { .. }
         | ClientError::LeaderChanged { .. }

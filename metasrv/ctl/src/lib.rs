@@ -127,7 +127,7 @@ async fn run(ParsedCli { mut cli, dry_run, may_use_playground, sidecar }: Parsed
         command if dry_run => dry_run::run(command, &cli.global).await,
         Command::Snapshot { command } => return snapshot::run(command, &cli.global).await,
         Command::Etcd { command } => return etcd::run(command, cli.global.output).await,
-        Command::Init(args) => return setup::init(&args),
+        Command::Init(args) => return setup::init(&args, cli.global.pin()?),
         Command::Host { command } => return setup::change_hosts(&command),
         Command::Install(args) => return setup::install(&args, cli.global.timeout).await,
         Command::Fsck(store) if store.are_given() => {
@@ -222,7 +222,7 @@ async fn run_with_session(command: Command, global: &GlobalArgs) -> Result<(), F
         // These commands do not use the session.
         Command::Completions { shell } => output::print(&completions::script(shell)),
         Command::Cert { command } => cert::run(&command),
-        Command::Init(args) => setup::init(&args),
+        Command::Init(args) => setup::init(&args, global.pin()?),
         Command::Host { command } => setup::change_hosts(&command),
         Command::Install(args) => setup::install(&args, global.timeout).await,
         Command::Snapshot { command } => snapshot::run(command, global).await,

@@ -91,7 +91,7 @@ impl Session {
         timeouts.admin = limit;
         timeouts.ask = timeouts.ask.min(limit);
         timeouts.connect = timeouts.connect.min(limit);
-        config.tls = tls(global)?;
+        (config.tls, config.pin) = (tls(global)?, global.pin()?);
         // A calling program can pass its trace context in `TRACEPARENT`: see docs/operate/monitoring.md.
         let trace = std::env::var("TRACEPARENT").ok().and_then(|text| text.parse().ok());
         config.trace = TraceSource::from_fn(move || trace).with_actor(&user_at_host());
@@ -300,6 +300,7 @@ mod tests {
             metasrv,
             output: Format::Table,
             timeout: Some(timeout),
+            installation: None,
             bundle: None,
             tls: TlsFlags::default(),
         });
@@ -354,6 +355,7 @@ mod tests {
                 metasrv: vec!["127.0.0.1:1".to_owned()],
                 output: Format::Table,
                 timeout: None,
+                installation: None,
                 bundle: None,
             })
         };
@@ -374,6 +376,7 @@ mod tests {
             metasrv,
             output: Format::Table,
             timeout: None,
+            installation: None,
             bundle: None,
             tls: TlsFlags::default(),
         };

@@ -2,15 +2,16 @@
 //!
 //! The first round queries the replicas on the command line for their status and member list. The second
 //! round queries any other replica in those responses, so one address is enough to see the whole cluster.
-//! Each status is kept as its replica reported it.
+//! Each status is kept as its replica reported it, unless the replica belongs to another cluster.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use metasrv_base::clock::wall_clock_ms;
-use metasrv_client::{ClientError, parse_address};
+use metasrv_client::{ClientError, Identity, parse_address};
 use metasrv_proto::admin::GetStatusResponse;
+use metasrv_report::clusters::find_strangers;
 use metasrv_report::survey::MAX_ELECTION_TIME;
 pub use metasrv_report::survey::{Replica, Survey};
 
@@ -25,10 +26,11 @@ const OVERLOADED_TIMEOUT: Duration = Duration::from_secs(5);
 /// Queries the configured replicas, and then all other replicas that they know.
 ///
 /// # Errors
-/// [`ClientError::NobodyReachable`] if no replica responds.
+/// [`ClientError::NobodyReachable`] if no replica responds, or [`ClientError::SeveralClusters`].
 pub async fn query_all(session: &Session) -> Result<Survey, ClientError> {
     let named = session.client.peers().to_vec();
     let mut survey = Survey { replicas: query_replicas(session, named).await };
+    set_strangers_aside(session, &mut survey)?;
     let mentioned = unqueried_addrs(&survey);
     survey.replicas.extend(query_replicas(session, mentioned).await);
     if is_overloaded(&survey) {
@@ -40,6 +42,7 @@ pub async fn query_all(session: &Session) -> Result<Survey, ClientError> {
             .replicas
             .extend(query_replicas(&patient, silent.into_iter().map(|it| it.addr).collect()).await);
     }
+    set_strangers_aside(session, &mut survey)?;
     survey.dedup_replicas();
     if survey.replicas.iter().any(|replica| replica.status.is_ok()) {
         return Ok(survey);
@@ -53,6 +56,24 @@ pub async fn query_all(session: &Session) -> Result<Survey, ClientError> {
     Err(ClientError::NobodyReachable { why: why.join("; ") })
 }
 
+/// Replaces the responses of other clusters' replicas with an error that names both clusters.
+fn set_strangers_aside(session: &Session, survey: &mut Survey) -> Result<(), ClientError> {
+    let statuses: Vec<_> =
+        survey.replicas.iter().filter_map(|it| Some((it.addr.as_str(), it.status.as_ref().ok()?))).collect();
+    let strangers = find_strangers(&statuses, session.client.peers(), session.client.config().pin);
+    let strangers =
+        strangers.map_err(|all| match (ClientError::several_clusters(all), survey.differing_prefixes()) {
+            (error, Some(cause)) => ClientError::Refused(format!("{error}. The {cause}")),
+            (error, None) => error,
+        });
+    for (addr, why) in strangers? {
+        for replica in survey.replicas.iter_mut().filter(|replica| replica.addr == addr) {
+            *replica = Replica::new(addr.clone(), Err(why.clone()), Default::default());
+        }
+    }
+    Ok(())
+}
+
 /// Queries the missing replicas, and adds those that respond: they are running, but are not in the election.
 pub async fn query_missing(session: &Session, survey: &mut Survey) {
     let is_queried = |addr: &String| survey.replicas.iter().any(|replica| replica.addr == *addr);
@@ -60,7 +81,10 @@ pub async fn query_missing(session: &Session, survey: &mut Survey) {
     let (names, addrs): (Vec<_>, Vec<_>) = missing.map(|gone| (gone.name.clone(), gone.addr.clone())).unzip();
     for (name, replica) in names.into_iter().zip(query_replicas(session, addrs).await) {
         // The address may belong to another process by now.
-        if replica.status.as_ref().is_ok_and(|status| status.name == name) {
+        let identity = |status: &GetStatusResponse| Identity::new(status.installation, status.lineage);
+        let is_own =
+            |status: &GetStatusResponse| survey.statuses().all(|it| identity(it).matches(identity(status)));
+        if replica.status.as_ref().is_ok_and(|status| status.name == name && is_own(status)) {
             survey.replicas.push(replica);
         }
     }

@@ -63,7 +63,11 @@ async fn poll_until<T>(
     let mut polls = 0_u64;
     let counted = async || {
         polls += 1;
-        poll().await
+        match poll().await {
+            // The replicas of one cluster disagree briefly while their store is replaced.
+            Err(error @ ClientError::SeveralClusters { .. }) => Ok(PollResult::Pending(error.to_string())),
+            polled => polled,
+        }
     };
     match session.wait(counted).await? {
         WaitOutcome::Done(found) => {

@@ -7,6 +7,7 @@
 
 pub mod advice;
 pub mod balance;
+pub mod clusters;
 pub mod cure;
 pub mod dry_run;
 pub mod event;

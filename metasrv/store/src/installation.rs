@@ -12,6 +12,8 @@
 //! | young | this replica has belonged to another one | as in the previous row |
 //! | young | a datanode or replica of another one connects | while that continues, no region is created and no first node is admitted |
 //! | settled | a peer of another one connects | the peer is rejected, and the replica reports it |
+//! | any | the setting `installation` excludes it | the replica does not lead, and reports both ids |
+//! | none | that setting has a whole id | the replica does not lead, and reports the missing installation |
 //! | corrupt record | this replica has belonged to one | the known id is written back |
 //!
 //! `metasrv serve --new-installation` overrides these checks: an installation that the process creates, or
@@ -24,10 +26,12 @@ use std::time::Duration;
 use metasrv_base::clock::wall_clock_ms;
 use metasrv_base::conditions::{CONDITION_TTL, Kind};
 use metasrv_base::metrics::Metrics;
+use metasrv_core::identity::{Identity, InstallationPin};
 use metasrv_core::time::{BootTime, Clock};
 use metasrv_proto::admin::{CandidateRecord, CounterRecord, InstallationRecord};
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::lineage::StoreIdentity;
 use crate::schema::keys::Keys;
 use crate::schema::record::{self, RecordError};
 use crate::store::{Record, Store, StoreError};
@@ -97,26 +101,38 @@ pub enum InstallationState {
 
 /// Error for a store that lacks the expected installation, for example because etcd was wiped.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error(
-    "{}. Run `metactl recover`, or stop all replicas and run `metactl snapshot restore FILE`. To start over \
-     instead, see docs/runbook.md#give-up-data",
-    self.describe()
-)]
+#[error("{}", self.describe_with_cure())]
 pub struct MissingInstallation {
     prefix: String,
     known: u64,
     there: Option<u64>,
+    /// The setting that excludes the store's installation.
+    excluded_by: Option<InstallationPin>,
 }
 
 impl MissingInstallation {
-    /// Describes the problem without its cure, which a condition has separately.
+    /// Describes the problem without the usual cure, which a condition has separately.
     fn describe(&self) -> String {
+        if let Some((pin, there)) = self.excluded_by.zip(self.there) {
+            return format!(
+                "the store holds installation {there:016x} under {}, but the setting `installation` is {pin}. If the store is \
+                 the right one, set it to {there:016x}. With bundles, do that in cluster.toml, run `metactl host update`, and \
+                 install them again",
+                self.prefix
+            );
+        }
         format!(
             "the store holds {} under {}, but this replica {}. The store was emptied, or is the wrong one",
             describe_stored(self.there),
             self.prefix,
             describe_known(self.known)
         )
+    }
+
+    fn describe_with_cure(&self) -> String {
+        const CURE: &str = ". Run `metactl recover`, or stop all replicas and run `metactl snapshot restore FILE`. To start \
+                            over instead, see docs/runbook.md#give-up-data";
+        self.describe() + if self.excluded_by.is_some() { "" } else { CURE }
     }
 }
 
@@ -158,6 +174,8 @@ pub struct InstallationTracker {
     clock: Arc<dyn Clock>,
     metrics: Arc<Metrics>,
     state: Mutex<TrackerState>,
+    pin: Option<InstallationPin>,
+    stored: Arc<StoreIdentity>,
 }
 
 impl InstallationTracker {
@@ -172,7 +190,52 @@ impl InstallationTracker {
             new_requested: asked == InstallationMode::CreateNew,
             ..TrackerState::default()
         });
-        InstallationTracker { prefix: keys.prefix().to_owned(), clock, metrics, state }
+        let stored = Arc::new(StoreIdentity::new(keys.prefix()));
+        InstallationTracker { prefix: keys.prefix().to_owned(), clock, metrics, state, pin: None, stored }
+    }
+
+    /// Restricts the replica to the installations that `pin` admits.
+    #[must_use]
+    pub fn with_pin(mut self, pin: Option<InstallationPin>) -> InstallationTracker {
+        self.state.get_mut().known = pin.map_or(0, |pin| pin.identity().installation);
+        InstallationTracker { pin, ..self }
+    }
+
+    /// Returns the identity of the store's content.
+    pub fn stored(&self) -> &Arc<StoreIdentity> {
+        &self.stored
+    }
+
+    /// Returns the identity that this replica reports while it does not lead. A replica whose store is empty, or excluded by
+    /// its pin, names the installation that it has belonged to.
+    pub fn identity(&self) -> Identity {
+        let stored = Some(self.stored.current())
+            .filter(|it| it.is_known() && self.excluding(it.installation).is_none());
+        stored.unwrap_or_else(|| Identity::new(self.known_id(), 0))
+    }
+
+    /// Returns the pin if it excludes `installation`.
+    fn excluding(&self, installation: u64) -> Option<InstallationPin> {
+        self.pin.filter(|pin| !pin.admits(Identity::new(installation, 0)))
+    }
+
+    /// Checks that this replica may return its store to `installation`.
+    ///
+    /// # Errors
+    /// Describes the setting that excludes the installation.
+    pub fn check_pin(&self, installation: u64) -> Result<(), String> {
+        self.excluding(installation).map_or(Ok(()), |pin| {
+            Err(format!(
+                "the datanodes belong to installation {installation:016x}, but the replica's setting `installation` is {pin}. \
+                 Correct that setting, or stop those datanodes"
+            ))
+        })
+    }
+
+    /// Draws the id of a new installation. Id 0 is avoided, because it means "not known yet" on the wire.
+    fn draw_id(&self) -> u64 {
+        let random = rand::random::<u64>().max(1);
+        self.pin.and_then(|pin| pin.draw(random)).unwrap_or(random)
     }
 
     /// Returns the id of the installation that this replica belongs to, or 0 if it has not seen one yet.
@@ -198,23 +261,27 @@ impl InstallationTracker {
             let state = self.state();
             (state.known, state.new_requested)
         };
+        self.stored.set_read(stored.map(|stored| &stored.record));
         let written = |installation: u64| {
-            let created_at_ms = wall_clock_ms();
-            Ok(InstallationState::ToWrite(InstallationRecord {
+            let record = InstallationRecord {
                 installation,
-                created_at_ms,
+                created_at_ms: wall_clock_ms(),
                 asked_for: asked,
                 replaces: 0,
                 // An installation whose record was damaged may have regions that its operator places.
                 balances_by_default: stored.is_none_or(|stored| !stored.is_settled),
-            }))
+                restore_nonce: stored.map_or(0, |stored| stored.record.restore_nonce),
+            };
+            Ok(InstallationState::ToWrite(record))
         };
         match stored {
-            // Id 0 is avoided, because it means "not known yet" on the wire.
-            None if known == 0 => written(rand::random::<u64>().max(1)),
+            Some(there) if self.excluding(there.record.installation).is_some() => {
+                Err(self.report_missing(known, stored))
+            }
+            None if known == 0 => written(self.draw_id()),
             Some(garbage) if garbage.record.installation == 0 && known != 0 => written(known),
             Some(garbage) if garbage.record.installation == 0 && asked && !garbage.is_settled => {
-                written(rand::random::<u64>().max(1))
+                written(self.draw_id())
             }
             Some(garbage) if garbage.record.installation == 0 => Err(self.report_missing(known, stored)),
             Some(there) if asked && !there.is_settled => written(there.record.installation),
@@ -228,7 +295,8 @@ impl InstallationTracker {
 
     fn report_missing(&self, known: u64, stored: Option<&StoredInstallation>) -> MissingInstallation {
         let there = stored.map(|there| there.record.installation);
-        let missing = MissingInstallation { prefix: self.prefix.clone(), known, there };
+        let excluded_by = there.and_then(|there| self.excluding(there));
+        let missing = MissingInstallation { prefix: self.prefix.clone(), known, there, excluded_by };
         let now = self.clock.now();
         self.metrics.found.raise(Kind::InstallationMissing, "", &missing.describe(), now);
         self.state().missing = Some((missing.to_string(), now));
@@ -237,6 +305,10 @@ impl InstallationTracker {
 
     /// Records that this replica belongs to `installation`, which was found in the store.
     pub fn adopt(&self, installation: u64, is_settled: bool) {
+        // A leader that has created the installation reports its lineage before any read has returned the record.
+        if !self.stored.current().is_known() {
+            self.stored.set_read(Some(&InstallationRecord { installation, ..InstallationRecord::default() }));
+        }
         let mut state = self.state();
         let is_other = state.known != 0 && state.known != installation;
         if is_other {
@@ -370,7 +442,11 @@ impl InstallationTracker {
         if !restoring.is_empty() || self.known_id() != known {
             return Ok(());
         }
+        self.stored.set_read(stored.as_ref().map(|stored| &stored.record));
         match stored {
+            Some(there) if self.excluding(there.record.installation).is_some() => {
+                drop(self.report_missing(known, Some(&there)))
+            }
             None if known == 0 => {}
             // The next leader rewrites the corrupt record.
             Some(garbage) if garbage.record.installation == 0 && known != 0 => {}

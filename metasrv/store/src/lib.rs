@@ -6,6 +6,7 @@
 mod dense_map;
 pub mod etcd;
 pub mod installation;
+pub mod lineage;
 pub mod mirror;
 pub mod routes;
 pub mod schema;

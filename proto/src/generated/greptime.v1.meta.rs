@@ -23,6 +23,9 @@ pub struct RequestHeader {
     /// Id of the metasrv installation that the sender belongs to, from an earlier response. 0 if not known yet.
     #[prost(fixed64, tag = "101")]
     pub installation: u64,
+    /// The sender's `ResponseHeader.lineage`, or 0 if not known yet. Any other lineage refuses the heartbeat stream.
+    #[prost(fixed64, tag = "102")]
+    pub lineage: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResponseHeader {
@@ -45,6 +48,13 @@ pub struct ResponseHeader {
     /// Id of the node on this stream. A frontend learns from this field which id metasrv assigned to it.
     #[prost(uint64, tag = "103")]
     pub member_id: u64,
+    /// Tells the installation from its copies. It changes when the metadata is restored or moved. 0 if unknown.
+    #[prost(fixed64, tag = "104")]
+    pub lineage: u64,
+    /// The time for which this replica has known `term`. Set in the response to `AskLeader` and to a handshake.
+    /// 0 if the replica knows no leader, or is cut off from the store.
+    #[prost(uint64, tag = "105")]
+    pub term_age_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Error {
@@ -213,6 +223,16 @@ pub struct HeartbeatRequest {
     /// addresses that it has learned, and would not find the leader after a restart.
     #[prost(string, tag = "114")]
     pub dead_addresses: ::prost::alloc::string::String,
+    /// In the handshake: the last stamp that this process has received.
+    #[prost(message, optional, boxed, tag = "115")]
+    pub stamp: ::core::option::Option<
+        ::prost::alloc::boxed::Box<super::super::super::metasrv::v1::Stamp>,
+    >,
+    /// The state of this process's leases. Sent in the handshake, and after a response with `lease_report_wanted`.
+    #[prost(message, optional, boxed, tag = "116")]
+    pub lease_report: ::core::option::Option<
+        ::prost::alloc::boxed::Box<super::super::super::metasrv::v1::LeaseReport>,
+    >,
     #[prost(oneof = "heartbeat_request::NodeWorkloads", tags = "10, 11, 12")]
     pub node_workloads: ::core::option::Option<heartbeat_request::NodeWorkloads>,
 }
@@ -390,6 +410,15 @@ pub struct HeartbeatResponse {
     /// In response to a probe: the length of the leases that the leader grants, if that exceeds its setting.
     #[prost(uint64, tag = "116")]
     pub long_lease_ms: u64,
+    /// The leader's last change of the metadata. Absent if this stream has carried it before.
+    #[prost(message, optional, boxed, tag = "117")]
+    pub stamp: ::core::option::Option<
+        ::prost::alloc::boxed::Box<super::super::super::metasrv::v1::Stamp>,
+    >,
+    /// Whether the leader holds back leases, because the metadata store may have been rolled back. It then renews only
+    /// what the next `lease_report` shows as valid.
+    #[prost(bool, tag = "118")]
+    pub lease_report_wanted: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeartbeatConfig {

@@ -9,6 +9,9 @@ pub struct WatchRoutesRequest {
     /// Id of the installation that `after_revision` came from. Any other installation sends a snapshot.
     #[prost(fixed64, tag = "3")]
     pub installation: u64,
+    /// The lineage that `after_revision` came from, or 0 if unknown. Any other lineage sends a snapshot.
+    #[prost(fixed64, tag = "4")]
+    pub lineage: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WatchRoutesResponse {
@@ -32,6 +35,16 @@ pub struct WatchRoutesResponse {
     /// older versions.
     #[prost(uint64, tag = "7")]
     pub age_ms: u64,
+    /// See `ResponseHeader.lineage`.
+    #[prost(fixed64, tag = "8")]
+    pub lineage: u64,
+    /// Milliseconds since the replica last listed the store. The store may have been rolled back before that, so a client
+    /// may resume only with routes that were confirmed later. 0 from older versions.
+    #[prost(uint64, tag = "9")]
+    pub listed_ms_ago: u64,
+    /// When the store last confirmed these routes, in milliseconds after the watch began. Negative if that was earlier.
+    #[prost(sint64, tag = "10")]
+    pub confirmed_after_ms: i64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Route {
@@ -674,6 +687,13 @@ pub struct RegionTarget {
     /// Name of the keyspace of `range`, for the storage's catalog. Empty if the datanode has no catalog.
     #[prost(string, tag = "12")]
     pub keyspace: ::prost::alloc::string::String,
+    /// The epoch from which the route has had `range`. The open fails if the storage has another range of the region, or
+    /// its keys in another region, under this or a higher epoch. 0 if unknown.
+    #[prost(uint64, tag = "13")]
+    pub range_epoch: u64,
+    /// The route's creation time, for a region outside any keyspace. 0 for an open that only fences, and if unknown.
+    #[prost(uint64, tag = "14")]
+    pub created_at_ms: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct InstructionReply {
@@ -729,6 +749,9 @@ pub struct RegionOutcome {
     /// no key from a sidecar that does not set this.
     #[prost(bool, tag = "14")]
     pub hides_secret_keys: bool,
+    /// Set if the open failed because the route does not fit the storage's records. The storage is unchanged.
+    #[prost(enumeration = "Misfit", tag = "15")]
+    pub misfit: i32,
 }
 /// A key that a datanode found among its samples of a region's requests.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -742,6 +765,38 @@ pub struct SampledKey {
     /// Whether `key` is only the beginning of a longer key.
     #[prost(bool, tag = "3")]
     pub truncated: bool,
+}
+/// The reason why a route does not fit the storage's records. Each shows that the metadata store was rolled back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Misfit {
+    Unspecified = 0,
+    /// The data under the region's id belongs to another keyspace or region.
+    OtherRegion = 1,
+    /// The route lacks a split or merge.
+    OutdatedRange = 2,
+}
+impl Misfit {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "MISFIT_UNSPECIFIED",
+            Self::OtherRegion => "MISFIT_OTHER_REGION",
+            Self::OutdatedRange => "MISFIT_OUTDATED_RANGE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "MISFIT_UNSPECIFIED" => Some(Self::Unspecified),
+            "MISFIT_OTHER_REGION" => Some(Self::OtherRegion),
+            "MISFIT_OUTDATED_RANGE" => Some(Self::OutdatedRange),
+            _ => None,
+        }
+    }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CertifyEndRequest {
@@ -890,6 +945,29 @@ pub struct OfferStorageResponse {
     /// See `InstallationRecord.replaces`. A sidecar of that installation joins `installation`.
     #[prost(fixed64, tag = "5")]
     pub replaces: u64,
+}
+/// Identifies a leader's last change of the metadata. Datanodes and standbys repeat it to later leaders. A metadata store
+/// that lacks the change was rolled back.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Stamp {
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    /// The term's `TermRecord.began_at_ms`. After a rollback, another term can have the same number.
+    #[prost(uint64, tag = "2")]
+    pub term_began_at_ms: u64,
+    /// Store revision of the change. 0 if the term has changed nothing.
+    #[prost(uint64, tag = "3")]
+    pub revision: u64,
+    /// The time for which leases of this or an earlier term may outlast the leader.
+    #[prost(uint64, tag = "4")]
+    pub wait_ms: u64,
+}
+/// Tells which of the regions that a process leads had a valid lease when it created the request.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaseReport {
+    /// The regions without a valid lease. If there are more than 1,000, the request has no report.
+    #[prost(uint64, repeated, tag = "1")]
+    pub lapsed_region_ids: ::prost::alloc::vec::Vec<u64>,
 }
 /// A datanode's description of the storage that holds its regions.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3065,10 +3143,31 @@ pub struct TermRecord {
     /// The setting `region-lease` while `region_lease_ms` exceeds it, and otherwise 0.
     #[prost(uint64, tag = "10")]
     pub configured_lease_ms: u64,
-    /// Set only in the record that a restore writes for the raised term, which has no leader: the time for which the
-    /// restore has waited for earlier leases.
+    /// Set only in the record that a restore writes for the raised term, which has no leader. It is 1, because the next
+    /// leader waits for earlier leases. A restore of 0.1.4 has waited for this time itself.
     #[prost(uint64, tag = "11")]
     pub restore_waited_ms: u64,
+    /// The time for which leases may be valid that the store does not record. The leader clears it when it has ruled
+    /// them out. Otherwise its successor waits for that time.
+    #[prost(uint64, tag = "12")]
+    pub unrecorded_wait_ms: u64,
+    /// Whether no holder of a dropped keyspace has a lease. The leader clears it before it deletes a keyspace's routes. Unless
+    /// it is set, the next leader holds each new keyspace until the leases of earlier terms have expired.
+    #[prost(bool, tag = "13")]
+    pub drops_are_complete: bool,
+}
+/// Each transaction in which the leader changes the metadata writes this record too, so its mod revision is that of
+/// the term's last change.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LastChangeRecord {
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    /// The revisions of the last changes of earlier terms, by term.
+    #[prost(btree_map = "uint64, uint64", tag = "2")]
+    pub earlier: ::prost::alloc::collections::BTreeMap<u64, u64>,
+    /// The record says nothing about terms below this one.
+    #[prost(uint64, tag = "3")]
+    pub complete_from: u64,
 }
 /// Marks a term that a candidate has reserved but not begun. Deleted in the first transaction of that term or
 /// of a later one.
@@ -3102,7 +3201,7 @@ pub struct RestoreFloors {
     #[prost(uint64, tag = "3")]
     pub region_id: u64,
 }
-/// Written by a restore or a recovery. Tracks the comparison of the restored routes with the storages.
+/// Written by a restore, a recovery or after a rollback. Tracks the comparison of the restored routes with the storages.
 #[derive(Eq, Hash)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RecoveryRecord {
@@ -3118,9 +3217,19 @@ pub struct RecoveryRecord {
     /// Human-readable warnings that remain until an operator confirms the restore.
     #[prost(string, repeated, tag = "4")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The work that `metactl recover` or a storage with higher epochs has requested. Absent once it is done.
+    /// The work that `metactl recover` has requested. Absent once it is done.
     #[prost(message, optional, tag = "5")]
     pub rebuild: ::core::option::Option<Rebuild>,
+    /// The proof of a rollback of the store. Empty once a leader has raised and marked the routes.
+    #[prost(string, tag = "6")]
+    pub rollback_proof: ::prost::alloc::string::String,
+    /// Whether a rollback has marked the routes, and not a restore. A storage that cannot list its regions is then held
+    /// only if it is in `doubted_storages`.
+    #[prost(bool, tag = "7")]
+    pub is_rolled_back: bool,
+    /// Ids of the storages that cannot list their regions, and may have had a split that the rollback has lost.
+    #[prost(string, repeated, tag = "8")]
+    pub doubted_storages: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A plan to change routes so that they match the storages. Each leader continues it.
 #[derive(Eq, Hash)]
@@ -3150,7 +3259,7 @@ pub struct Rebuild {
     pub is_marked: bool,
     #[prost(string, tag = "6")]
     pub reason: ::prost::alloc::string::String,
-    /// Ids of the keyspaces whose ranges in the storage are newer than their routes.
+    /// Unused. A storage with newer ranges sets `RecoveryRecord.rollback_proof`.
     #[prost(uint64, repeated, tag = "7")]
     pub ahead_keyspace_ids: ::prost::alloc::vec::Vec<u64>,
 }
@@ -3171,6 +3280,9 @@ pub struct InstallationRecord {
     /// The installation that the store held before `metactl recover` returned it to this one, or 0.
     #[prost(fixed64, tag = "5")]
     pub replaces: u64,
+    /// A random number that each restore and each recovery of an empty store draws anew. It is part of the lineage.
+    #[prost(fixed64, tag = "6")]
+    pub restore_nonce: u64,
 }
 /// Identifies the one process of a node that may be granted leases.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3211,7 +3323,7 @@ pub struct NodeRecord {
 pub struct NodeLeaseRecord {
     #[prost(string, tag = "1")]
     pub addr: ::prost::alloc::string::String,
-    /// Wall-clock time of the node's last activity. For display only: no decision depends on it.
+    /// Wall-clock time of the node's last activity. It is compared only with the same field of other nodes.
     #[prost(uint64, tag = "2")]
     pub last_activity_ms: u64,
     #[prost(uint64, tag = "3")]
@@ -3362,6 +3474,10 @@ pub struct RouteRecord {
     /// The same for the source of `takes_over`, at the time of the split or merge.
     #[prost(message, optional, tag = "16")]
     pub source_served: ::core::option::Option<Served>,
+    /// The epoch from which the route has had `range`, or at which the range was last compared with the storage. 0 stands
+    /// for `epoch`.
+    #[prost(uint64, tag = "17")]
+    pub range_epoch: u64,
 }
 /// The datanodes that keep a copy of a region open. Only a region with followers has this record.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3396,6 +3512,9 @@ pub struct KeyspaceRecord {
     /// The keyspace's settings. If absent, the defaults apply.
     #[prost(message, optional, tag = "7")]
     pub settings: ::core::option::Option<KeyspaceSettings>,
+    /// Whether the keyspace gets no lease yet, because a holder of a dropped keyspace with its name may have one.
+    #[prost(bool, tag = "8")]
+    pub is_held: bool,
 }
 /// The operator settings of one node. A node without this record has none.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4135,6 +4254,11 @@ pub struct GetStatusResponse {
     pub region_lease_ms: u64,
     #[prost(uint64, tag = "28")]
     pub configured_lease_ms: u64,
+    /// See `ResponseHeader.lineage` and `ResponseHeader.term_age_ms`.
+    #[prost(fixed64, tag = "29")]
+    pub lineage: u64,
+    #[prost(uint64, tag = "30")]
+    pub term_age_ms: u64,
 }
 /// The state of fencing mode, in which the storage instead of the lease stops a former writer.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -48,6 +48,8 @@ struct Shared {
 struct LeaderReply {
     leader: Option<(String, u64)>,
     installation: u64,
+    /// The lineage, and the age of the term in milliseconds.
+    lineage: (u64, u64),
     delay: Duration,
 }
 
@@ -62,7 +64,8 @@ impl FakeMetasrv {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let (sender, streams) = mpsc::channel(64);
-        let says = LeaderReply { leader: None, installation: INSTALLATION, delay: Duration::ZERO };
+        let says =
+            LeaderReply { leader: None, installation: INSTALLATION, lineage: (0, 0), delay: Duration::ZERO };
         let shared = Arc::new(Shared {
             leader_reply: Mutex::new(says),
             leader_queries: AtomicUsize::new(0),
@@ -98,6 +101,11 @@ impl FakeMetasrv {
     /// Sets the installation id that `AskLeader` returns.
     pub fn set_installation(&self, installation: u64) {
         self.update_leader_reply(|says| says.installation = installation);
+    }
+
+    /// Sets the lineage and the age of the term that `AskLeader` returns.
+    pub fn set_lineage(&self, lineage: u64, term_age_ms: u64) {
+        self.update_leader_reply(|says| says.lineage = (lineage, term_age_ms));
     }
 
     /// Sets the delay before each `AskLeader` reply.
@@ -231,7 +239,8 @@ impl Heartbeat for Service {
         let says = self.0.leader_reply.lock().unwrap_or_else(PoisonError::into_inner).clone();
         tokio::time::sleep(says.delay).await;
         let term = says.leader.as_ref().map_or(0, |(_, term)| *term);
-        let header = ResponseHeader { installation: says.installation, ..header(term) };
+        let (lineage, term_age_ms) = says.lineage;
+        let header = ResponseHeader { installation: says.installation, lineage, term_age_ms, ..header(term) };
         let leader = says.leader.map(|(addr, _)| Peer { id: 0, addr });
         Ok(Response::new(AskLeaderResponse { header: Some(header), leader, revision: 0 }))
     }

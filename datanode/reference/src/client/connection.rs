@@ -45,20 +45,21 @@ impl Connection {
         let mut reader = Reader::new(&flags.settings.0, variables);
         let given = |name: &str| Some(format!(" {}", flag(name, &reader.text(name)?)));
         let mut metactl_flags: String =
-            ["metasrv"].into_iter().chain(TLS_FILE_SETTINGS).filter_map(given).collect();
+            ["metasrv", "installation"].into_iter().chain(TLS_FILE_SETTINGS).filter_map(given).collect();
         metactl_flags.extend(named.map(|path| format!(" --bundle {}", quote_path(path))));
         reader.fall_back_to_bundle(named);
         let replicas =
             reader.get("metasrv", |text| address::each_to_connect_to(text, METASRV_PORT, parse_address));
         let (cluster_id, secure) =
             (reader.get("cluster-id", value::number), DatanodeTls::read(&mut reader, None));
+        let pin = reader.get("installation", str::parse);
         if !reader.problems.is_empty() {
             return Err(usage_error(&reader.problems));
         }
         let is_configured = replicas.is_some();
         let replicas = replicas.unwrap_or_else(|| vec![LOCAL_REPLICA.to_owned()]);
         let mut config = MetaClientConfig::new(replicas, Role::Frontend, rand::random_range(1..=u64::MAX));
-        (config.cluster_id, config.tls) = (cluster_id.unwrap_or_default(), secure.client);
+        (config.cluster_id, config.tls, config.pin) = (cluster_id.unwrap_or_default(), secure.client, pin);
         let client = MetaClient::try_new(config).map_err(|error| error.to_string())?;
         Ok(Connection { client, is_configured, metactl_flags })
     }
@@ -119,12 +120,25 @@ impl Connection {
         self.client.ask_leader().await.err()
     }
 
+    /// Returns whether a replica reports stored regions that the metadata has lost.
+    async fn has_unrouted_regions(&self) -> bool {
+        let statuses = self.client.admin().with_deadline(DETAIL_TIMEOUT).status().await;
+        let mut conditions =
+            statuses.into_iter().filter_map(|(_, status)| status.ok()).flat_map(|it| it.conditions);
+        conditions.any(|condition| condition.name == "restore_unconfirmed")
+    }
+
     async fn describe_unknown_keyspace(&self, name: &str) -> String {
         let existing = match self.client.keyspaces().with_deadline(DETAIL_TIMEOUT).list().await {
             Ok(listed) => list_keyspaces(listed.keyspaces.iter().map(|keyspace| &*keyspace.name).collect()),
             Err(_) => String::new(),
         };
         let cure = match keyspace::check_name(name) {
+            Ok(()) if self.has_unrouted_regions().await => format!(
+                "\nThe metadata was restored or rolled back, and the storage has data without a route. To bring it back, \
+                 run: {}",
+                self.with_flags("metactl recover")
+            ),
             Ok(()) => {
                 let command = self.with_flags(&format!("metactl keyspace create {} --hash", quote(name)));
                 format!("\nTo create it, run: {command}")

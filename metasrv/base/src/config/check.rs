@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use metasrv_core::sharding::ROUND;
 use metasrv_core::timing::Timing;
+use metasrv_core::unnamed_storage::is_private;
 use metasrv_settings::address::{self, host_and_port, is_loopback};
 use metasrv_settings::{log_filter, path, value, without_secrets};
 
@@ -65,7 +66,9 @@ pub fn check(settings: &mut Settings, problems: Vec<Problem>, purpose: ConfigPur
     let renewal_lane = renewal_lane.map_err(|rule| checker.add_error("renewal-lane", &rule)).unwrap_or(true);
     let etcd_compaction = checker.switch("etcd-compaction");
     let adaptive_lease = checker.switch("adaptive-lease");
+    let installation = checker.installation();
     let initial_fencing = checker.switch("initial-fencing");
+    let unnamed_storage = checker.unnamed_storage();
     let balance_delay = checker.duration("balance-delay");
     let follower_replace_after = checker.duration("follower-replace-after");
     let console = checker.console(replicas_tls.as_ref());
@@ -94,6 +97,8 @@ pub fn check(settings: &mut Settings, problems: Vec<Problem>, purpose: ConfigPur
             etcd_compaction,
             adaptive_lease,
             initial_fencing,
+            installation,
+            unnamed_storage,
             console,
             tls: replicas_tls,
             etcd_tls,
@@ -298,6 +303,17 @@ impl ConfigChecker<'_> {
         Some(prefix)
     }
 
+    fn installation(&mut self) -> Option<metasrv_core::identity::InstallationPin> {
+        let text = self.text("installation")?;
+        // A restore changes the lineage, and the replica would then refuse its own store.
+        let pin = if text.contains('-') {
+            Err("must be an installation's id without a lineage".to_owned())
+        } else {
+            text.parse()
+        };
+        self.value_or_error("installation", pin)
+    }
+
     fn timing(&mut self) -> Option<Timing> {
         let election_ttl = self.duration("etcd-lease-ttl");
         let heartbeat_interval = self.duration("heartbeat-interval");
@@ -329,6 +345,16 @@ impl ConfigChecker<'_> {
     fn number(&mut self, name: &str) -> Option<usize> {
         let text = self.text(name)?;
         self.value_or_error(name, value::number(&text))
+    }
+
+    fn unnamed_storage(&mut self) -> Option<String> {
+        let id = self.text("unnamed-storage")?;
+        // `off` would read as the absence of the declaration.
+        let is_switch = ["off", "false", "no", "none", "0"].contains(&id.to_ascii_lowercase().as_str());
+        let is_valid =
+            (1..=crate::limits::MAX_NAME_BYTES).contains(&id.len()) && !is_switch && !is_private(&id);
+        let rule = "must be a storage id, such as `shared`. Omit it if the datanodes do not share their data";
+        self.value_or_error("unnamed-storage", is_valid.then_some(id).ok_or_else(|| rule.to_owned()))
     }
 
     fn otlp_endpoint(&mut self) -> Option<String> {

@@ -41,6 +41,8 @@ pub struct Config {
     pub store: StoreConfig,
     /// Prefix of every key in the store. Installations can share an etcd cluster by using different prefixes.
     pub prefix: String,
+    /// The installation that the store must hold, or that this replica creates. `None` admits any.
+    pub installation: Option<metasrv_core::identity::InstallationPin>,
     /// Lease durations and the heartbeat interval.
     pub timing: Timing,
     /// Interval between evaluations of region load. This is not a user setting: only tests shorten it.
@@ -57,6 +59,8 @@ pub struct Config {
     pub adaptive_lease: bool,
     /// Whether a new installation starts with fencing mode on.
     pub initial_fencing: bool,
+    /// Id of the storage that all datanodes share which report none. `None` if each has its own.
+    pub unnamed_storage: Option<String>,
     /// Settings of the web console.
     pub console: ConsoleConfig,
     /// TLS settings for the replica's ports and its connections to other replicas. `None` means plaintext.

@@ -134,10 +134,24 @@ pub const SETTINGS: &[Setting] = &[
          Switch it off if a failover must have a fixed time limit",
     ),
     setting(
+        "installation",
+        "ID",
+        None,
+        "Refuse a store whose installation has another id. With only the first 8 digits, a new installation gets an id that \
+         begins with them",
+    ),
+    setting(
         "initial-fencing",
         "on|off",
         Some("off"),
         "Start a new installation with fencing mode on. Has no effect on an existing installation",
+    ),
+    setting(
+        "unnamed-storage",
+        "ID",
+        None,
+        "Declare that all datanodes that report no storage id share their data, in the storage with this id \
+         [default: each has a storage of its own, so its regions never move]",
     ),
     setting(
         "allow-plaintext",

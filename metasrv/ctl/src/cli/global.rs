@@ -4,9 +4,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use metasrv_client::InstallationPin;
 use metasrv_report::table::Format;
+use metasrv_settings::clean;
 
 use super::value;
+use crate::exit::{Exit, Failure};
 
 /// Flags that every command accepts, before or after the command's name.
 #[derive(Args)]
@@ -16,6 +19,10 @@ pub struct GlobalArgs {
     #[arg(long, global = true, env = "METACTL_METASRV", value_name = "ADDR,…", value_delimiter = ',')]
     #[arg(default_value = "127.0.0.1:3002")]
     pub metasrv: Vec<String>,
+    /// Use only replicas of this installation: its id, or the first 8 digits. For `init`, the existing installation that the
+    /// bundles are for [default: the bundle's]
+    #[arg(long, global = true, env = "METACTL_INSTALLATION", value_name = "ID")]
+    pub installation: Option<String>,
     /// The TLS settings for connections to metasrv.
     #[command(flatten)]
     pub tls: TlsFlags,
@@ -30,6 +37,17 @@ pub struct GlobalArgs {
     /// `node drain --wait` and `rebalance --wait`]
     #[arg(long, global = true, value_name = "DURATION", value_parser = value::parse_timeout)]
     pub timeout: Option<Duration>,
+}
+
+impl GlobalArgs {
+    /// Returns the expected installation. An empty variable counts as unset.
+    pub fn pin(&self) -> Result<Option<InstallationPin>, Failure> {
+        let text = self.installation.as_deref().map(clean).filter(|text| !text.is_empty());
+        let pin = text.map(str::parse).transpose();
+        pin.map_err(|why| {
+            Failure::new(Exit::Usage, format!("--installation (or METACTL_INSTALLATION): {why}"))
+        })
+    }
 }
 
 /// The TLS settings for connections to metasrv. Without them, connections are unencrypted.

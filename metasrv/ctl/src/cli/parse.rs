@@ -61,6 +61,11 @@ fn parse_with_ids(words: Vec<OsString>) -> Result<ParsedCli, clap::Error> {
         Command::Fsck(store) => !store.are_given(),
         _ => true,
     };
+    // The variable may be meant for another cluster than a named bundle, or than the one that `init` describes.
+    let is_for_other = cli.global.bundle.is_some() || !uses_replicas;
+    cli.global
+        .installation
+        .take_if(|_| is_for_other && matches.value_source("installation") != Some(ValueSource::CommandLine));
     let has_bundle = uses_replicas
         && apply_bundle(&mut cli.global, &matches)
             .map_err(|why| clap::Error::raw(clap::error::ErrorKind::InvalidValue, why + "\n"))?;
@@ -97,6 +102,8 @@ fn apply_bundle(global: &mut GlobalArgs, matches: &ArgMatches) -> Result<bool, S
     for ((_, path), file) in paths.into_iter().zip(bundle.files) {
         path.get_or_insert(file);
     }
+    global.installation =
+        global.installation.take().filter(|text| !clean(text).is_empty()).or(bundle.installation);
     global.metasrv = vec![addresses.unwrap_or(bundle.replicas)];
     Ok(true)
 }

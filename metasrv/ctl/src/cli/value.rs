@@ -23,6 +23,7 @@ const PROGRAM: Program = Program {
     prefix: "METACTL",
     settings: &[
         setting("metasrv", "ADDR,…", None, ""),
+        setting("installation", "ID", None, ""),
         setting("tls-ca", "FILE", None, ""),
         setting("tls-certificate", "FILE", None, ""),
         setting("tls-key", "FILE", None, ""),

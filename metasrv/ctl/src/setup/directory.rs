@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use metasrv_base::certificates::{Authority, CLOCK_SKEW_MARGIN, CertificateSpec, generate_key};
-use metasrv_settings::bundle::REPLICAS_FILE;
+use metasrv_settings::bundle::{INSTALLATION_FILE, REPLICAS_FILE};
 use metasrv_tls::{CertificateUsage, FaultKind, Identity, OwnCertificate, TlsFiles, pem};
 
 use super::files::{self, Access};
@@ -284,6 +284,10 @@ impl Directory {
     ) -> Result<(), Failure> {
         files::create_directory(directory)?;
         self.certify(directory, subject, ca)?;
+        match &self.plan.installation {
+            Some(id) => files::write(&directory.join(INSTALLATION_FILE), format!("{id}\n"), Access::Owner)?,
+            None => files::remove(&directory.join(INSTALLATION_FILE))?,
+        }
         files::write(&directory.join(REPLICAS_FILE), settings::replicas(&self.plan) + "\n", Access::Owner)
     }
 

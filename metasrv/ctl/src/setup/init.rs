@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use metasrv_base::config::setting::Flags;
 use metasrv_base::config::{self, StoreConfig};
+use metasrv_client::InstallationPin;
 use metasrv_settings::shell::quote_path;
 use metasrv_settings::{address, clean};
 
@@ -23,8 +24,8 @@ const OPERATOR: &str = "admin";
 /// Files that the hosts get, by their name there.
 type Attachments = Vec<(&'static str, Vec<u8>)>;
 
-/// Writes the directory of a new cluster, and prints the next steps.
-pub fn init(args: &InitArgs) -> Result<(), Failure> {
+/// Writes the directory of a new cluster, and prints the next steps. The bundles pin `existing`, or else a new installation.
+pub fn init(args: &InitArgs, existing: Option<InstallationPin>) -> Result<(), Failure> {
     let names = HostName::parse_list(&args.hosts).map_err(|why| usage_error(format!("--hosts: {why}")))?;
     let (mut attachments, mut warnings) = (Attachments::new(), Vec::new());
     let replica = etcd_settings(args, &mut attachments, &mut warnings)?;
@@ -54,6 +55,7 @@ pub fn init(args: &InitArgs) -> Result<(), Failure> {
     let plan = Plan {
         format: FORMAT,
         id: format!("cluster-{:016x}", rand::random::<u64>()),
+        installation: Some(existing.unwrap_or_else(|| InstallationPin::short(rand::random())).to_string()),
         valid_for: args.valid_for.clone(),
         last_node_id: 0,
         etcd: Table::new(),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use metasrv_base::config::setting::SETTINGS;
 use metasrv_base::format::unknown_name;
+use metasrv_client::InstallationPin;
 use metasrv_settings::value;
 use serde::{Deserialize, Serialize};
 
@@ -55,6 +56,9 @@ pub struct Plan {
     pub format: u32,
     /// A random name, which tells this cluster's bundles from those of others.
     pub id: String,
+    /// The installation that all bundles expect: the first 8 digits of its id, or all 16. Earlier versions wrote none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub installation: Option<String>,
     /// Validity period of the certificates.
     pub valid_for: String,
     /// The highest datanode id so far. The id of a removed datanode is not used again.
@@ -154,6 +158,10 @@ impl Plan {
         require_distinct(self.hosts.iter().map(|host| &host.name))?;
         check_name(&self.id).map_err(|why| format!("id: {why}"))?;
         parse_validity(&self.valid_for)?;
+        let pin = self.installation.as_deref().map(str::parse::<InstallationPin>).transpose();
+        if pin.map_err(|why| format!("installation: {why}"))?.is_some_and(|pin| pin.identity().lineage != 0) {
+            return Err("installation: must be an id without a lineage".to_owned());
+        }
         if self.hosts_of(Service::Replica).next().is_none() {
             return Err("the cluster needs at least one replica".to_owned());
         }

@@ -129,6 +129,7 @@ fn replica(plan: &Plan, host: &HostName) -> Vec<(&'static str, String)> {
         ("tls-key", installed_path("replica.key")),
     ];
     settings.extend(short_name(host).map(|name| ("name", name)));
+    settings.extend(plan.installation.clone().map(|id| ("installation", id)));
     if plan.has_own_etcd() {
         let urls: Vec<String> =
             plan.hosts_of(Service::Etcd).map(|it| etcd_url(it, ETCD_CLIENT_PORT)).collect();
@@ -153,6 +154,7 @@ fn datanode(plan: &Plan, host: &Host) -> Vec<(&'static str, String)> {
         ("DATANODE_TLS_CERTIFICATE", installed_path("datanode.pem")),
         ("DATANODE_TLS_KEY", installed_path("datanode.key")),
     ];
+    variables.extend(plan.installation.clone().map(|id| ("DATANODE_INSTALLATION", id)));
     // Machines that were cloned from one image may all have the same host name.
     variables.extend(short_name(&host.name).map(|name| ("DATANODE_HOST", name)));
     variables

@@ -56,6 +56,8 @@ pub struct QueuePosition {
 pub struct ElectionView {
     /// The current leader. `None` until the first candidate has raised its term.
     pub leader: Option<KnownLeader>,
+    /// The latest leader that this replica has seen, and when it first saw that leader's term.
+    pub first_seen: Option<(KnownLeader, BootTime)>,
     /// The etcd lease of the leader's election key.
     pub leader_lease: Option<LeaseId>,
     /// This replica's advertised address.
@@ -103,6 +105,12 @@ impl ElectionView {
         self.read_at.map(|read_at| now.since(read_at)).filter(|age| *age >= MAX_READ_AGE)
     }
 
+    /// Returns the time for which this replica has known `term`. Zero if the view has another term.
+    pub fn term_age(&self, term: Term, now: BootTime) -> Duration {
+        let seen = self.first_seen.as_ref().filter(|(leader, _)| leader.term == term);
+        seen.map_or(Duration::ZERO, |(_, at)| now.since(*at))
+    }
+
     /// Returns the address of the next leader: the first replica in the queue other than the current leader.
     pub fn standby(&self) -> Option<&str> {
         let leader = &self.leader.as_ref()?.addr;
@@ -132,7 +140,17 @@ impl ElectionView {
             term: Term(first.term),
         });
         let leader_lease = first.filter(|_| leader.is_some());
-        ElectionView { leader, leader_lease, members, read_at: Some(read_at), failure: None, ..self }
+        let earlier = self.first_seen.filter(|(seen, _)| leader.as_ref().is_none_or(|leader| leader == seen));
+        let first_seen = earlier.or_else(|| Some((leader.clone()?, read_at)));
+        ElectionView {
+            leader,
+            first_seen,
+            leader_lease,
+            members,
+            read_at: Some(read_at),
+            failure: None,
+            ..self
+        }
     }
 }
 

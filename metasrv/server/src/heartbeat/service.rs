@@ -14,6 +14,7 @@ use metasrv_base::{limits, wire};
 use metasrv_control::ActiveLeader;
 use metasrv_core::disruption::Disruption;
 use metasrv_core::id::Term;
+use metasrv_core::identity::Identity;
 use metasrv_core::time::Clock;
 use metasrv_leader::Leader;
 use metasrv_proto::PROTOCOL_VERSION;
@@ -161,6 +162,20 @@ impl ReplicaState {
         self.leading()
     }
 
+    /// Returns the identity and the `term_age_ms` that this replica reports, as `leader` or else as a standby.
+    pub fn introduce(&self, leader: Option<&ActiveLeader>) -> (Identity, u64) {
+        let (now, view) = (self.clock.now(), self.view.borrow());
+        let (identity, term) = match leader.map(|leader| leader.leadership()) {
+            Some(own) => (self.installations.stored().of(own.installation()), Some(own.term())),
+            None => {
+                let known = view.leader.as_ref().filter(|_| view.stale_age(now).is_none());
+                (self.installations.identity(), known.map(|known| known.term))
+            }
+        };
+        let age = term.map(|term| u64::try_from(view.term_age(term, now).as_millis()).unwrap_or(u64::MAX));
+        (identity, age.map_or(0, |age| age.max(1)))
+    }
+
     /// Returns this replica's leader state if it currently leads.
     pub fn leading(&self) -> Option<Arc<ActiveLeader>> {
         self.leader.borrow().clone().filter(|leader| leader.leadership().leads(self.clock.now()))
@@ -251,22 +266,26 @@ impl HeartbeatService {
             self.shared.report_foreign_node(header, leader);
         }
         let seen = self.shared.view.borrow().leader.as_ref().map_or(Term(0), |known| known.term);
-        let (term, installation) = match &leading {
-            Some(leader) if leader.leadership().installation() == header.installation => {
+        let (identity, term_age_ms) = self.shared.introduce(leading.as_deref());
+        let theirs = Identity::new(header.installation, header.lineage);
+        let term = match &leading {
+            Some(leader) if theirs.is_known() && identity.matches(theirs) => {
                 limits::check_term(header, leader.leadership().term())?;
                 // Echo the node's term if it is higher. Otherwise the node would take this leader for a stale
                 // one and open no stream. The leader adopts a higher term only from a node that it has
                 // admitted on a stream.
-                (leader.leadership().term().max(Term(header.term)), leader.leadership().installation())
+                leader.leadership().term().max(Term(header.term))
             }
-            Some(leader) => (leader.leadership().term(), leader.leadership().installation()),
-            None => (seen, 0),
+            Some(leader) => leader.leadership().term(),
+            None => seen,
         };
         let header = meta::ResponseHeader {
             protocol_version: PROTOCOL_VERSION,
             cluster_id: node.cluster.0,
             term: term.0,
-            installation,
+            installation: identity.installation,
+            lineage: identity.lineage,
+            term_age_ms,
             ..Default::default()
         };
         let standing = self.shared.mirror.as_ref().filter(|_| leading.is_none()).and_then(Mirror::freshness);

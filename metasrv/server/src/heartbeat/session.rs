@@ -29,6 +29,8 @@ pub struct StreamSession {
     pub leader: Arc<ActiveLeader>,
     /// The node's key, including any id that the leader assigned.
     pub node: NodeKey,
+    /// The count of changes of the replica's identity at the last response.
+    pub identity_changes: u64,
     /// Identity fields that later messages on the stream must repeat.
     pub identity: StreamIdentity,
     /// Whether the process has been accepted on this stream as its node's current process.
@@ -41,6 +43,8 @@ pub struct StreamSession {
     pub sent_interval: Duration,
     /// The length of the lease last sent to the node, in milliseconds. Zero if none has been sent.
     pub sent_lease_ms: u64,
+    /// The revision in the stamp last sent to the node.
+    pub sent_stamp: Option<u64>,
     /// Whether the node has last reported that its configured addresses lead to no replica.
     pub has_dead_addresses: bool,
     /// The response deadline last sent to the node, in milliseconds.
@@ -123,9 +127,11 @@ impl StreamSession {
             last_request_at: now,
             sent_interval: Duration::ZERO,
             sent_lease_ms: 0,
+            sent_stamp: None,
             has_dead_addresses: false,
             sent_deadline_ms: 0,
             sent_stats_interval_ms: 0,
+            identity_changes: 0,
             lock: None,
             storage: Box::default(),
             instance: Box::default(),

@@ -193,7 +193,8 @@ impl NodeStream {
         }
         let span = wire::heartbeat_span(request.header.as_ref(), request.sequence);
         let is_handshake = self.session.is_none();
-        let response = self.answer(request).instrument(span).await?;
+        let mut response = self.answer(request).instrument(span).await?;
+        self.introduce(is_handshake, &mut response);
         let ends = response.header.as_ref().is_some_and(|header| header.error.is_some());
         match &self.session {
             Some(session) if ends => {
@@ -280,6 +281,21 @@ impl NodeStream {
         received.map_err(StreamEnd::Refused)?.map(StreamInput::Request).ok_or(StreamEnd::Closed)
     }
 
+    /// Adds the replica's identity to the first response, and to the next one after each change.
+    fn introduce(&mut self, is_handshake: bool, response: &mut HeartbeatResponse) {
+        let changes = self.shared.installations.stored().changes();
+        let session = self.session.as_mut();
+        let has_changed =
+            session.is_some_and(|it| std::mem::replace(&mut it.identity_changes, changes) != changes);
+        if let Some(header) = response.header.as_mut().filter(|_| is_handshake || has_changed) {
+            let leader =
+                self.session.as_ref().map(|it| Arc::clone(&it.leader)).or_else(|| self.shared.leading());
+            let (identity, term_age_ms) = self.shared.introduce(leader.as_deref());
+            (header.installation, header.lineage) = (identity.installation, identity.lineage);
+            header.term_age_ms = term_age_ms;
+        }
+    }
+
     async fn answer(&mut self, request: &HeartbeatRequest) -> Result<HeartbeatResponse, StreamEnd> {
         let (header, sent) = limits::check_header(request.header.as_ref()).map_err(StreamEnd::Refused)?;
         let first = self.session.is_none();
@@ -293,9 +309,11 @@ impl NodeStream {
         if first {
             let leading = Box::pin(self.shared.leading_for(request)).await;
             let Some(leader) = leading else { return self.not_leader(request, sent) };
-            if header.installation != 0 && header.installation != leader.leadership().installation() {
-                record_refusal(&leader, &sent, "the datanode belongs to another installation");
-                return Ok(stream_close::other_installation_response(&sent, &leader, header.installation));
+            if let Some((why, refusal)) =
+                stream_close::refuse_other_cluster(&self.shared, &leader, &sent, header)
+            {
+                record_refusal(&leader, &sent, why);
+                return Ok(refusal);
             }
             Box::pin(self.shared.lag.admit()).await;
             let node = assign_node_key(&leader, sent, request)?;
@@ -313,6 +331,12 @@ impl NodeStream {
         limits::check_node_epoch(request, || session.newest_epoch()).map_err(StreamEnd::Refused)?;
         session.identity.check_message(request, &in_request, &node).map_err(StreamEnd::Refused)?;
 
+        if let Some(stamp) = request.stamp.as_deref().filter(|_| node.role == Role::Datanode) {
+            session
+                .leader
+                .leases()
+                .judge_stamp(format_args!("datanode {}", node.id), &wire::decode_stamp(stamp));
+        }
         if let (Some(process), Some(peer)) = (session.identity.process, &request.peer) {
             if session.lock.is_none() {
                 session.lock.clone_from(&request.directory_lock);
@@ -357,6 +381,10 @@ impl NodeStream {
         }
         session.sent_lease_ms =
             response.region_lease.as_ref().map_or(session.sent_lease_ms, |it| it.lease_ms);
+        if node.role == Role::Datanode {
+            response.stamp =
+                session.leader.leases().refresh_stamp(&mut session.sent_stamp, self.shared.clock.now());
+        }
         response.lane_interval_ms = super::udp_renewal::refresh_pace(session);
         response.stats_interval_ms = session.refresh_stats_interval();
         if self.refresh_config() {
@@ -402,6 +430,8 @@ impl NodeStream {
         response.verdict = disruption.leaders_verdict().name().to_owned();
         let lag = self.shared.metrics.lags.get().own.peak();
         response.lag_ms = millis(lag);
+        response.stamp =
+            leader.as_ref().map(|it| wire::encode_stamp(&it.writer().stamp(self.shared.clock.now())));
         if let Some(leadership) = leader.as_ref().map(|leader| leader.leadership()) {
             let lease = leadership.lease_lengths().granted();
             response.long_lease_ms = if lease > leadership.timing().region_lease { millis(lease) } else { 0 };

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use metasrv_base::wire;
 use metasrv_core::id::{Incarnation, NodeKey};
+use metasrv_core::identity::Identity;
 use metasrv_leader::Leader;
 use metasrv_leader::mailbox::Pushers;
 use metasrv_proto::code;
@@ -123,16 +124,35 @@ pub fn stale_response(session: &StreamSession, known: u64) -> HeartbeatResponse 
     HeartbeatResponse { header: Some(header), ..HeartbeatResponse::default() }
 }
 
-/// Builds the response that rejects a node from another installation.
-pub fn other_installation_response(node: &NodeKey, leader: &Leader, theirs: u64) -> HeartbeatResponse {
-    let mut header = leader.leadership().header(node);
-    let why = format!(
-        "header.installation: {node:#} belongs to installation {theirs:016x}, but this metasrv is installation {:016x}",
-        leader.leadership().installation()
-    );
+/// Returns the reason and the response, if a node belongs to another installation or to a copy of this one.
+pub fn refuse_other_cluster(
+    shared: &super::service::ReplicaState,
+    leader: &Leader,
+    node: &NodeKey,
+    request: &metasrv_proto::meta::RequestHeader,
+) -> Option<(&'static str, HeartbeatResponse)> {
+    let ours = shared.installations.stored().of(leader.leadership().installation());
+    let theirs = Identity::new(request.installation, request.lineage);
+    let (reason, why) = if !ours.shares_installation(theirs) {
+        let (theirs, ours) = (theirs.installation, ours.installation);
+        (
+            "the datanode belongs to another installation",
+            format!(
+                "header.installation: {node:#} belongs to installation {theirs:016x}, but this metasrv is installation {ours:016x}"
+            ),
+        )
+    } else if !ours.matches(theirs) {
+        (
+            "the datanode belongs to a copy of this installation",
+            format!("header.lineage: {node:#} belongs to {theirs}, but this metasrv is {ours}"),
+        )
+    } else {
+        return None;
+    };
     tracing::warn!(%node, why, "heartbeat refused");
+    let mut header = leader.leadership().header(node);
     header.error = Some(wire::error(code::OTHER_INSTALLATION, why));
-    HeartbeatResponse { header: Some(header), ..HeartbeatResponse::default() }
+    Some((reason, HeartbeatResponse { header: Some(header), ..HeartbeatResponse::default() }))
 }
 
 /// Returns the `heartbeat_refused` metric label for a rejection status.

@@ -207,6 +207,9 @@ impl AdminService {
             seen_ms_ago: view.read_at.map(|at| millis(now.since(at))),
             ..GetStatusResponse::default()
         };
+        let (identity, term_age_ms) = self.shared.introduce(self.shared.leading().as_deref());
+        (status.installation, status.lineage, status.term_age_ms) =
+            (identity.installation, identity.lineage, term_age_ms);
         if self.shared.leading().is_none() {
             status.follower = self.shared.mirror.as_ref().and_then(Mirror::freshness);
         }

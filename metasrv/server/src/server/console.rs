@@ -25,6 +25,7 @@ pub fn start(parts: &mut ReplicaParts, services: &Routes, closed: watch::Receive
     let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let hosts = console.hosts.iter().cloned().chain([name.clone(), advertised, machine]).collect();
     let replicas = Replicas {
+        pin: None,
         peers: parts.peers.clone(),
         seeds: vec![advertise_addr.clone()],
         local_services: Some(services.clone()),

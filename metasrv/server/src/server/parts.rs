@@ -124,12 +124,14 @@ impl ReplicaParts {
             knows_exemptions: true,
             commit: metasrv_settings::build::commit().to_owned(),
         };
-        let installations = InstallationTracker::new(&keys, Arc::clone(&clock), Arc::clone(&metrics), asked);
+        let installations = InstallationTracker::new(&keys, Arc::clone(&clock), Arc::clone(&metrics), asked)
+            .with_pin(config.installation);
         let advertised =
             AdvertisedAddress::new(&config.advertise_addr, Arc::clone(&clock), Arc::clone(&metrics));
         let mirror = matches!(config.store, StoreConfig::Etcd { .. })
             .then(|| Mirror::new(keys.clone(), Arc::clone(&clock), Arc::clone(&metrics)));
-        let routes = RouteTable::new(keys.clone(), Arc::clone(&clock), Arc::clone(&metrics));
+        let routes = RouteTable::new(keys.clone(), Arc::clone(&clock), Arc::clone(&metrics))
+            .with_identity(Arc::clone(installations.stored()));
         let (installations, advertised, tasks) =
             (Arc::new(installations), Arc::new(advertised), BackgroundTasks::default());
         ReplicaParts {
@@ -174,6 +176,8 @@ impl ReplicaParts {
             peers: self.peers.clone(),
             installations: Arc::clone(&self.installations),
             initial_fencing: self.config.initial_fencing,
+            trusts_store: false,
+            unnamed_storage: self.config.unnamed_storage.clone(),
         }
     }
 
@@ -198,6 +202,8 @@ impl ReplicaParts {
                     login: self.config.etcd_login.clone().map(|login| Arc::new(Login::new(login))),
                     cluster: Arc::new(Cluster::new(self.keys.clone())),
                 };
+                let cluster = Arc::clone(&members.cluster);
+                self.installations.stored().set_store(move || cluster.id().unwrap_or(0));
                 let joined = self.start_with_etcd(&members, lens);
                 self.etcd = Some(members);
                 joined.map(Some).map_err(|error| ServeError::Endpoints(error.to_string()))
@@ -282,6 +288,8 @@ impl ReplicaParts {
     ) -> Result<Option<StartedReplica>, ServeError> {
         let opened = open_store(dir, &self.clock, &self.metrics, shutdown.clone()).await?;
         let Some((opened, mut keeper)) = opened else { return Ok(None) };
+        let id = metasrv_store::lineage::directory_id(dir);
+        self.installations.stored().set_store(move || id);
         let source = Arc::new(EmbeddedSource::new(Arc::clone(&opened), self.keys.route_table_range()));
         self.tasks.spawn("the route table", board::sync_routes(self.routes.clone(), source));
         let store: Arc<dyn Store> = opened;

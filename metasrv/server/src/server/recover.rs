@@ -270,6 +270,7 @@ impl Recoverer {
         request: &RecoverRequest,
     ) -> Result<RecoverResponse, Status> {
         let installation = only_installation(&offers)?;
+        self.shared.installations.check_pin(installation).map_err(Status::failed_precondition)?;
         let mut seen = HighWaterMarks {
             term: offers.iter().map(|offer| offer.term).max().unwrap_or(0),
             ..Default::default()

@@ -109,7 +109,8 @@ impl RouteWatcher {
     /// Sends route updates until the stream must end. Returns the final status, or `None` if the client
     /// cannot receive one.
     async fn serve(&self, request: WatchRoutesRequest) -> Option<Status> {
-        let WatchRoutesRequest { cluster_id, after_revision, installation } = request;
+        let WatchRoutesRequest { cluster_id, after_revision, installation, lineage } = request;
+        let after_revision = if lineage == 0 || lineage == self.table.lineage() { after_revision } else { 0 };
         // Subscribe before the first read, so that no change is missed.
         let mut changed = self.table.subscribe();
         let begun = self.table.begin(ClusterId(cluster_id), after_revision, installation).await;

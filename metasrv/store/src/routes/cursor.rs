@@ -17,6 +17,7 @@
 use std::collections::BTreeSet;
 
 use metasrv_core::id::{ClusterId, RegionId};
+use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{Route, WatchRoutesResponse};
 
 use super::entries::Entry;
@@ -68,6 +69,8 @@ pub struct Cursor {
     sent_complete: bool,
     /// Number of times that the stream restarted with a new snapshot.
     snapshot_restarts: u64,
+    /// When the client's request arrived.
+    pub(super) began_at: BootTime,
 }
 
 impl RouteTableState {
@@ -82,7 +85,15 @@ impl RouteTableState {
         };
         let revision = if is_known { after } else { 0 };
         (
-            Cursor { cluster, era: self.era, stage, revision, sent_complete: false, snapshot_restarts: 0 },
+            Cursor {
+                cluster,
+                era: self.era,
+                stage,
+                revision,
+                sent_complete: false,
+                snapshot_restarts: 0,
+                began_at: BootTime::default(),
+            },
             beginning,
         )
     }
@@ -188,7 +199,7 @@ impl RouteTableState {
             complete: false,
             changed,
             dropped_region_ids: dropped,
-            age_ms: 0,
+            ..WatchRoutesResponse::default()
         }
     }
 
@@ -231,7 +242,7 @@ impl RouteTableState {
             complete,
             changed: told.changed,
             dropped_region_ids: told.dropped,
-            age_ms: 0,
+            ..WatchRoutesResponse::default()
         })
     }
 }

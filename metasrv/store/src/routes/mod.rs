@@ -7,7 +7,7 @@
 //!
 //! | the client connects | it receives |
 //! | --- | --- |
-//! | with no revision, or one of another installation | a snapshot |
+//! | with no revision, or one of another installation or lineage | a snapshot |
 //! | with a revision that the ring of recent changes covers | every later change |
 //! | with an older revision | a snapshot |
 //! | with a revision that the table has not reached | nothing until the table catches up, for at most 2.5 s |
@@ -23,7 +23,7 @@ mod placements;
 pub mod ring;
 pub mod table;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use metasrv_base::metrics::Metrics;
@@ -34,6 +34,7 @@ use metasrv_proto::key::place;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 
+use crate::lineage::StoreIdentity;
 use crate::schema::keys::Keys;
 use crate::schema::keyspace::keyspace_to_proto;
 use crate::store::Record;
@@ -69,6 +70,7 @@ struct RouteTableInner {
     changed: watch::Sender<()>,
     /// Signals that the table's revision advanced, or that the store's revision was read.
     progress: watch::Sender<()>,
+    identity: OnceLock<Arc<StoreIdentity>>,
 }
 
 /// The state of the route table's synchronization with the store.
@@ -77,6 +79,8 @@ struct SyncStatus {
     is_watching: bool,
     /// When the store last answered a list or a read of its revision.
     answered_at: BootTime,
+    /// When the latest list ended. The table knows nothing of the store's history before that.
+    listed_at: BootTime,
     /// The latest revision read from the store, and the start time of that read.
     store: Option<(i64, BootTime)>,
 }
@@ -95,7 +99,8 @@ pub enum NotReady {
 impl RouteTable {
     /// Creates an empty route table. [`sync_routes`] fills it.
     pub fn new(keys: Keys, clock: Arc<dyn Clock>, metrics: Arc<Metrics>) -> RouteTable {
-        let standing = SyncStatus { is_watching: false, answered_at: clock.now(), store: None };
+        let now = clock.now();
+        let standing = SyncStatus { is_watching: false, answered_at: now, listed_at: now, store: None };
         let shared = RouteTableInner {
             keys,
             clock,
@@ -104,8 +109,27 @@ impl RouteTable {
             sync_status: Mutex::new(standing),
             changed: watch::channel(()).0,
             progress: watch::channel(()).0,
+            identity: OnceLock::new(),
         };
         RouteTable { shared: Arc::new(shared) }
+    }
+
+    /// Makes the table report its installation to `identity`, and send the lineage to clients.
+    #[must_use]
+    pub fn with_identity(self, identity: Arc<StoreIdentity>) -> RouteTable {
+        self.shared.identity.get_or_init(|| identity);
+        self
+    }
+
+    fn derive_lineage(&self, table: &mut RouteTableState) {
+        if let Some(identity) = self.shared.identity.get() {
+            table.lineage = identity.set_watched(table.installation, table.restore_nonce).lineage;
+        }
+    }
+
+    /// Returns the lineage of the routes, or 0 before they are loaded.
+    pub fn lineage(&self) -> u64 {
+        self.read().lineage
     }
 
     /// Returns a cursor for a client that has all routes up to revision `after` of `installation`. Waits if
@@ -125,8 +149,9 @@ impl RouteTable {
         let begun = async {
             loop {
                 progress.borrow_and_update();
-                if let Some(begun) = self.try_begin(cluster, after, installation, asked_at) {
-                    return Ok(begun);
+                if let Some((mut cursor, start)) = self.try_begin(cluster, after, installation, asked_at) {
+                    cursor.began_at = asked_at;
+                    return Ok((cursor, start));
                 }
                 if self.age().is_some() && self.read().installation != 0 {
                     return Err(NotReady::Disconnected);
@@ -170,19 +195,28 @@ impl RouteTable {
 
     /// Returns the next message for a client, and advances its cursor.
     pub fn advance(&self, cursor: &mut Cursor) -> NextMessage {
-        let next = self.read().advance(cursor);
-        self.with_age(next)
+        self.next_message(cursor, RouteTableState::advance)
     }
 
     /// Like [`RouteTable::advance`], but returns a keep-alive message if there is nothing to send.
     pub fn advance_or_keep_alive(&self, cursor: &mut Cursor) -> NextMessage {
-        let next = self.read().advance_or_keep_alive(cursor);
-        self.with_age(next)
+        self.next_message(cursor, RouteTableState::advance_or_keep_alive)
     }
 
-    fn with_age(&self, mut next: NextMessage) -> NextMessage {
+    fn next_message(
+        &self,
+        cursor: &mut Cursor,
+        advance: fn(&RouteTableState, &mut Cursor) -> NextMessage,
+    ) -> NextMessage {
+        let (age_ms, table) = (self.age_ms(), self.read());
+        let mut next = advance(&table, cursor);
         if let NextMessage::Message(message) = &mut next {
-            message.age_ms = self.age_ms();
+            let (listed_at, answered_at) = self.with_sync_status(|it| (it.listed_at, it.answered_at));
+            let millis = |span: Duration| i64::try_from(span.as_millis()).unwrap_or(i64::MAX);
+            (message.age_ms, message.lineage) = (age_ms, table.lineage);
+            message.listed_ms_ago = unsigned(millis(self.shared.clock.now().since(listed_at))).max(1);
+            message.confirmed_after_ms = millis(answered_at.since(cursor.began_at))
+                .saturating_sub(millis(cursor.began_at.since(answered_at)));
         }
         next
     }
@@ -315,7 +349,10 @@ impl Load for RouteLoad<'_> {
         let RouteLoad { board, listing } = *self;
         let (set_back, regions) = {
             let mut table = board.shared.table.write();
-            (table.finish(listing, revision), table.routes.count())
+            let set_back = table.finish(listing, revision);
+            board.derive_lineage(&mut table);
+            board.with_sync_status(|standing| standing.listed_at = board.now());
+            (set_back, table.routes.count())
         };
         if set_back {
             tracing::warn!(revision, "the store was rolled back; sending all routes to every client again");
@@ -349,7 +386,12 @@ impl ReflectorTarget for RouteTable {
     fn apply(&self, events: &[Event]) -> Result<bool, OutOfOrder> {
         let changes = {
             let mut board = self.shared.table.write();
-            board.apply(&self.shared.keys, events)?
+            let before = (board.installation, board.restore_nonce);
+            let applied = board.apply(&self.shared.keys, events);
+            if (board.installation, board.restore_nonce) != before {
+                self.derive_lineage(&mut board);
+            }
+            applied?
         };
         // Wake clients only for route changes. Node leases change constantly, and do not concern them.
         if changes > 0 {

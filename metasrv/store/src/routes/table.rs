@@ -51,6 +51,8 @@ pub struct RouteTableState {
     pub(super) held: i64,
     pub(super) revision: i64,
     pub(super) installation: u64,
+    pub(super) restore_nonce: u64,
+    pub(super) lineage: u64,
     /// Counter that is incremented whenever everything sent to clients so far becomes invalid.
     pub(super) era: u64,
     pub(super) routes: PackedRoutes,
@@ -79,6 +81,8 @@ impl RouteTableState {
             held: 0,
             revision: 0,
             installation: 0,
+            restore_nonce: 0,
+            lineage: 0,
             era: 0,
             routes: PackedRoutes::default(),
             ring: ChangeRing::new(changes),
@@ -161,7 +165,7 @@ impl RouteTableState {
         } else if record.key == keys.installation()
             && let Some(installation) = read::<InstallationRecord>(record)
         {
-            self.installation = installation.installation;
+            (self.installation, self.restore_nonce) = (installation.installation, installation.restore_nonce);
         }
     }
 

@@ -7,7 +7,9 @@
 use metasrv_base::clock::wall_clock_ms;
 use metasrv_base::event_kind::EventKind;
 use metasrv_core::id::Term;
-use metasrv_proto::admin::{CounterRecord, EventsRecord, InstallationRecord, Rebuild, RecoveryRecord};
+use metasrv_proto::admin::{
+    CounterRecord, EventsRecord, InstallationRecord, LastChangeRecord, Rebuild, RecoveryRecord,
+};
 
 use super::floors::{CounterOverflow, HighWaterMarks};
 use super::to_saved_record;
@@ -74,6 +76,7 @@ pub async fn rejoin(
         created_at_ms: at_ms,
         asked_for: true,
         balances_by_default: true,
+        restore_nonce: rand::random::<u64>().max(1),
     };
     let recovery = RecoveryRecord {
         floor_region_id: floors.region_id,
@@ -85,6 +88,11 @@ pub async fn rejoin(
         (keys.term_current(), record::encode(&CounterRecord { value: floors.term })),
         (keys.region_sequence(), record::encode(&CounterRecord { value: floors.region_id })),
         (keys.recovery(), record::encode(&recovery)),
+        // The stamps of the lost terms must not start a second recovery.
+        (
+            keys.last_change(),
+            record::encode(&LastChangeRecord { complete_from: floors.term, ..LastChangeRecord::default() }),
+        ),
         // The id is unique: the next leader's term is above the floor.
         (
             keys.timeline_entry((floors.term << u32::BITS) | 1),

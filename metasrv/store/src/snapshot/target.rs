@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use metasrv_base::event_kind::EventKind;
 use metasrv_core::id::Role;
 use metasrv_proto::admin::{
-    CounterRecord, EventsRecord, NodeLeaseRecord, RecoveryRecord, RestoreFloors, RouteRecord, ServedRegion,
-    StoredEvent,
+    CounterRecord, EventsRecord, InstallationRecord, NodeLeaseRecord, RecoveryRecord, RestoreFloors,
+    RouteRecord, ServedRegion, StoredEvent,
 };
 use prost::Message as _;
 
@@ -25,6 +25,7 @@ pub type Target = BTreeMap<String, Vec<u8>>;
 /// | `term/current`, `sequence/region` | set to the floors |
 /// | `region/…` | kept, with the floor epoch and the state that their lease record has. Routes of keyspaces are marked, so that the leader compares them with the storage |
 /// | `placement/…` | kept unchanged, because they name no epoch. Followers adopt the floor epoch once the region's leader has reported it |
+/// | `installation` | kept, with a new nonce, so that the restored store has its own lineage |
 /// | `backup/recovery` | rewritten, keeping the snapshot's warnings |
 /// | `procedure/…` | omitted, because their epochs are obsolete and the nodes have moved on. Their regions stay where the routes place them |
 /// | `term/spare/…`, and the records of those terms | omitted, because the candidates that reserved them are gone |
@@ -62,6 +63,12 @@ pub fn target(
         };
         target.insert(key, value);
     }
+    if let Some(installation) = target.get_mut(&keys.installation()) {
+        // The appended field replaces the earlier one on decoding.
+        let restore_nonce = rand::random::<u64>().max(1);
+        installation
+            .extend(InstallationRecord { restore_nonce, ..InstallationRecord::default() }.encode_to_vec());
+    }
     target.insert(keys.term_current(), record::encode(&CounterRecord { value: floors.term }));
     target.insert(keys.region_sequence(), record::encode(&CounterRecord { value: floors.region_id }));
     let earlier = target.get(&keys.recovery()).and_then(|value| decode::<RecoveryRecord>("recovery", value));
@@ -69,6 +76,9 @@ pub fn target(
         saved_region_id: snapshot.header.high_water_marks.region,
         floor_region_id: floors.region_id,
         compared_storages: Vec::new(),
+        rollback_proof: String::new(),
+        is_rolled_back: false,
+        doubted_storages: Vec::new(),
         ..earlier.unwrap_or_default()
     };
     target.insert(keys.recovery(), record::encode(&recovery));

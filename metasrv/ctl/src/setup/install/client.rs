@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use metasrv_settings::bundle::{self, REPLICAS_FILE, TLS_FILES};
+use metasrv_settings::bundle::{self, INSTALLATION_FILE, REPLICAS_FILE, TLS_FILES};
 use metasrv_settings::shell::flag;
 use metasrv_tls::CertificateUsage;
 
@@ -28,7 +28,8 @@ pub fn install(manifest: &Manifest, args: &InstallArgs) -> Result<(), Failure> {
     )?;
     let mut contents = Vec::new();
     // The list of replicas comes last, because it makes the directory a bundle.
-    for name in TLS_FILES.into_iter().chain([REPLICAS_FILE]) {
+    let pin = Some(INSTALLATION_FILE).filter(|name| files::is_taken(&args.source.join(name)));
+    for name in TLS_FILES.into_iter().chain(pin).chain([REPLICAS_FILE]) {
         contents.push((name, files::read(&args.source.join(name))?));
     }
     let obstacle = match Manifest::read(&target)? {
@@ -54,6 +55,9 @@ pub fn install(manifest: &Manifest, args: &InstallArgs) -> Result<(), Failure> {
         }
     }
     manifest.write(&target)?;
+    if pin.is_none() {
+        files::remove(&target.join(INSTALLATION_FILE))?;
+    }
     contents
         .iter()
         .try_for_each(|(name, content)| files::write(&target.join(name), content, Access::Owner))?;
@@ -67,6 +71,6 @@ pub fn install(manifest: &Manifest, args: &InstallArgs) -> Result<(), Failure> {
 
 /// Returns the names of a client's bundle that are taken in `directory`.
 fn present_files(directory: &Path) -> impl Iterator<Item = &'static str> {
-    let names = [REPLICAS_FILE].into_iter().chain(TLS_FILES).chain([MANIFEST_FILE]);
+    let names = [REPLICAS_FILE, INSTALLATION_FILE].into_iter().chain(TLS_FILES).chain([MANIFEST_FILE]);
     names.filter(|name| files::is_taken(&directory.join(name)))
 }

@@ -28,6 +28,7 @@ pub struct Listing {
     /// The highest mod revision among the listed records.
     revision: i64,
     installation: u64,
+    restore_nonce: u64,
     /// All routes. They refer to `nodes` and `labels`.
     routes: PackedRoutes,
     nodes: DatanodeIndex,
@@ -68,7 +69,8 @@ impl Listing {
             } else if record.key == keys.installation()
                 && let Some(installation) = read::<InstallationRecord>(record)
             {
-                self.installation = installation.installation;
+                (self.installation, self.restore_nonce) =
+                    (installation.installation, installation.restore_nonce);
             }
         }
     }
@@ -117,7 +119,7 @@ impl RouteTableState {
         }
         self.keyspaces = listed.keyspaces;
         self.held = revision;
-        self.installation = listed.installation;
+        (self.installation, self.restore_nonce) = (listed.installation, listed.restore_nonce);
         self.ring.raise_floor(revision.max(self.ambiguous));
         set_back
     }
