@@ -15,6 +15,7 @@ use tonic::{Code, Status};
 
 use crate::copies::{Candidate, CopyId, MIN_HEDGE_DELAY, Outcome};
 use crate::error::is_broken_connection;
+use crate::request::is_misdirected;
 use crate::retry::{CallTarget, RetryPolicy, RetryState};
 use crate::route_cache::RouteCache;
 use crate::route_table::Route;
@@ -223,6 +224,8 @@ impl<'a> Read<'a> {
     ) -> Option<Result<T, CallError>> {
         self.running.retain(|copy| *copy != attempt.copy);
         let outcome = match response.as_ref().map_err(Status::code) {
+            // A datanode of another installation refuses the reads of all regions.
+            _ if response.as_ref().is_err_and(is_misdirected) => Outcome::Broken,
             Err(Code::FailedPrecondition) => Outcome::Refused,
             Err(Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded) => {
                 Outcome::Broken

@@ -52,7 +52,9 @@ impl RouteHints {
         let kept = self.map.read().unwrap_or_else(PoisonError::into_inner);
         let (start, hint) = kept.find(place)?;
         if kept.set_backs == table.set_backs() {
-            if hint.route.epoch > told.epoch && table.has_keyspace(hint.keyspace) {
+            // Datanodes would refuse a hint from before a restore for ever.
+            let is_same_cluster = hint.route.identity().matches(told.identity());
+            if hint.route.epoch > told.epoch && is_same_cluster && table.has_keyspace(hint.keyspace) {
                 return Some(hint.route.clone());
             }
             if !is_covered_by_table(table, start, hint) {

@@ -9,6 +9,7 @@ pub(crate) mod followers;
 pub(crate) mod key_admission;
 pub(crate) mod key_samples;
 mod load_window;
+pub(crate) mod membership;
 mod open_regions;
 mod range_index;
 pub(crate) mod read_guard;

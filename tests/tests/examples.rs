@@ -67,6 +67,11 @@ async fn the_example_is_a_sharded_service() {
         })
         .await;
     }
+    let foreign = ask(&addrs[0], "in 0000000000000bad at 1 put a-0 lost").await.unwrap();
+    assert!(
+        foreign.starts_with("refused: ") && foreign.contains("another metasrv installation"),
+        "{foreign}"
+    );
     let wrong = ask(&addrs[0], "hello").await.unwrap_err();
     assert!(wrong.contains("put KEY VALUE"), "{wrong}");
 }

@@ -19,7 +19,7 @@ use metasrv_settings::shell::quote;
 use metasrv_settings::value;
 use metasrv_tls::{DeferredClose, Dialer};
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Status};
+use tonic::{Code, Request, Status};
 
 use super::exit::{CommandFailure, EXIT_NOT_FOUND, EXIT_USAGE};
 use super::flags::ClientFlags;
@@ -158,10 +158,11 @@ impl Keyspace {
 
     /// Connects to the route's datanode and makes one call. A failure to connect is returned as a refusal, so
     /// that the router retries: nothing was sent.
-    async fn call<T, F>(
+    async fn call<M, T, F>(
         &self,
         route: &Route,
-        send: impl FnOnce(KeyValueClient<Channel>) -> F,
+        message: M,
+        send: impl FnOnce(KeyValueClient<Channel>, Request<M>) -> F,
     ) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
@@ -172,7 +173,7 @@ impl Keyspace {
             self.dialer.connected(&endpoint, &DeferredClose::default()).await
         };
         let (code, symptom) = match connect.await {
-            Ok(channel) => match send(KeyValueClient::new(channel)).await {
+            Ok(channel) => match send(KeyValueClient::new(channel), route.request(message)).await {
                 // Only a status that the transport created has a source.
                 Err(status) if std::error::Error::source(&status).is_some() => {
                     (Code::Unavailable, "the connection was lost during the request".to_owned())
@@ -260,7 +261,9 @@ pub(crate) async fn put(options: PutOptions) -> Result<(), CommandFailure> {
     let keyspace = Keyspace::open(&options.target).await?;
     let send = async |route: Route| {
         let request = PutRequest { region_id: route.region_id, key: key.clone(), value: value.clone() };
-        keyspace.call(&route, |mut datanode| async move { datanode.put(request).await }).await
+        keyspace
+            .call(&route, request, |mut datanode, request| async move { datanode.put(request).await })
+            .await
     };
     keyspace.write(key, send).await
 }
@@ -270,7 +273,9 @@ pub(crate) async fn delete(options: DeleteOptions) -> Result<(), CommandFailure>
     let (key, keyspace) = (&options.target.key(&options.key)?, Keyspace::open(&options.target).await?);
     let send = async |route: Route| {
         let request = DeleteRequest { region_id: route.region_id, key: key.clone() };
-        keyspace.call(&route, |mut datanode| async move { datanode.delete(request).await }).await
+        keyspace
+            .call(&route, request, |mut datanode, request| async move { datanode.delete(request).await })
+            .await
     };
     keyspace.write(key, send).await
 }
@@ -281,7 +286,9 @@ pub(crate) async fn get(options: GetOptions) -> Result<(), CommandFailure> {
     let send = async |route: Route, max_age: Option<Duration>| {
         let max_age_ms = max_age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
         let request = GetRequest { region_id: route.region_id, key: key.clone(), max_age_ms };
-        keyspace.call(&route, |mut datanode| async move { datanode.get(request).await }).await
+        keyspace
+            .call(&route, request, |mut datanode, request| async move { datanode.get(request).await })
+            .await
     };
     let Keyspace { router, timeout, .. } = &keyspace;
     let answer = match options.max_age {
@@ -359,7 +366,8 @@ async fn read_page(
         last_route.set(Some(route.clone()));
         let request =
             ScanRequest { region_id: route.region_id, start: cursor.to_vec(), limit, max_age_ms: None };
-        let page = keyspace.call(&route, |mut datanode| async move { datanode.scan(request).await });
+        let page = keyspace
+            .call(&route, request, |mut datanode, request| async move { datanode.scan(request).await });
         let page = page.await?.into_inner();
         if !page.range.as_ref().is_some_and(|served| served.has(&range.start)) {
             return Err(Status::failed_precondition(format!("region {} was split", route.region_id)));

@@ -1,6 +1,7 @@
 //! The gRPC service `KeyValueStream`, which carries many puts on one call. A separate call costs about as
 //! much as the write itself.
 
+use std::future::ready;
 use std::sync::Arc;
 
 use datanode::Epoch;
@@ -43,8 +44,11 @@ impl KeyValueStream for PutStreams {
         request: Request<Streaming<StreamedPut>>,
     ) -> Result<Response<Self::PutStream>, Status> {
         let (service, peer) = (Arc::clone(&self.service), peer(&request));
+        service.check_request(&request)?;
         service.access().require_any(&peer)?;
-        let puts = request.into_inner().take_until(wait_for_shutdown(self.closed.clone()));
+        let (metadata, extensions, puts) = request.into_parts();
+        let head = Request::from_parts(metadata, extensions, ());
+        let puts = puts.take_until(wait_for_shutdown(self.closed.clone()));
         let (sender, mut outcomes) = mpsc::channel(MAX_IN_FLIGHT_PUTS);
         // Run the puts in a separate task. The response stream is polled only while the client reads, and a
         // put stalled there would keep its region's write lock.
@@ -53,7 +57,10 @@ impl KeyValueStream for PutStreams {
                 let sent = sender.send(Ok(outcome(&service, &peer, put).await)).await;
                 sent.map_err(|_| Status::cancelled("the client closed the stream"))
             };
-            if let Err(status) = puts.try_for_each_concurrent(MAX_IN_FLIGHT_PUTS, answer).await {
+            // A restore can give this datanode another lineage. The stream then finishes its in-flight puts, and ends.
+            let puts = puts.try_take_while(|_| ready(Ok(service.check_request(&head).is_ok())));
+            let ended = puts.try_for_each_concurrent(MAX_IN_FLIGHT_PUTS, answer).await;
+            if let Err(status) = ended.and_then(|()| service.check_request(&head)) {
                 // The send fails if the client has disconnected.
                 let _ = sender.send(Err(status)).await;
             }

@@ -63,6 +63,14 @@ impl KeyValueService {
         KeyValueService { access, ..self }
     }
 
+    /// Checks that a request followed a route of this datanode's cluster, if it names one.
+    ///
+    /// # Errors
+    /// `FAILED_PRECONDITION` for another cluster, and `INVALID_ARGUMENT` for a malformed header.
+    pub fn check_request<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        Ok(self.keeper.check_request(request)?)
+    }
+
     /// Returns the check of clients.
     pub fn access(&self) -> &DataAccess {
         &self.access
@@ -260,11 +268,13 @@ fn check_size(field: &str, bytes: &[u8], limit: usize) -> Result<(), Status> {
 #[tonic::async_trait]
 impl KeyValue for KeyValueService {
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+        self.check_request(&request)?;
         let Epoch(epoch) = self.write(&peer(&request), request.into_inner()).await?;
         Ok(Response::new(PutResponse { epoch }))
     }
 
     async fn delete(&self, request: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
+        self.check_request(&request)?;
         self.authorize(&peer(&request), request.get_ref().region_id).await?;
         let DeleteRequest { region_id, key } = request.into_inner();
         let Epoch(epoch) = self.measure(Operation::Delete, self.change(region_id, key, None)).await?;
@@ -272,19 +282,22 @@ impl KeyValue for KeyValueService {
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
+        self.check_request(&request)?;
         self.authorize(&peer(&request), request.get_ref().region_id).await?;
         self.measure(Operation::Get, self.read_value(request)).await
     }
 
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
+        self.check_request(&request)?;
         self.authorize(&peer(&request), request.get_ref().region_id).await?;
         self.measure(Operation::Scan, self.read_page(request)).await
     }
 
     async fn status(
         &self,
-        _: Request<DatanodeStatusRequest>,
+        request: Request<DatanodeStatusRequest>,
     ) -> Result<Response<DatanodeStatusResponse>, Status> {
+        self.check_request(&request)?;
         let (past, followers) = (self.keeper.past_their_leases(), self.keeper.followers());
         let missing = self.keeper.readiness_obstacle();
         let count = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);

@@ -16,9 +16,6 @@ use crate::key::is_spelling_of;
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
-/// The random id of the installation, which only those who can call metasrv know.
-pub(crate) const INSTALLATION: HeaderName = HeaderName::from_static("metasrv-installation");
-
 /// The headers from which common frameworks take a client's address by default.
 const ADDRESS_HEADERS: [&str; 7] = [
     "client-ip",
@@ -41,15 +38,13 @@ pub(crate) fn is_extended(name: &HeaderName) -> bool {
 }
 
 /// Returns whether a request comes from a sidecar of this keyspace. The certificate decides if the port demands one.
-pub(crate) fn is_from_sidecar(parts: &Parts, cluster: u64, keyspace: &str, installation: u64) -> bool {
+/// Otherwise the installation's id does, which must have been verified already.
+pub(crate) fn is_from_sidecar(parts: &Parts, cluster: u64, keyspace: &str) -> bool {
     match parts.extensions.get::<Peer>().and_then(|peer| peer.0.as_deref()) {
         Some(identity) => {
             identity.is_datanode() || identity.sidecar_keyspaces(cluster).any(|it| it == keyspace)
         }
-        None => {
-            let claimed = parts.headers.get(INSTALLATION).and_then(|id| id.to_str().ok()?.parse().ok());
-            installation != 0 && claimed == Some(installation)
-        }
+        None => parts.headers.contains_key(headers::INSTALLATION),
     }
 }
 
@@ -73,6 +68,7 @@ mod tests {
     use std::sync::Arc;
 
     use axum::extract::Request;
+    use datanode::internal::headers::INSTALLATION;
     use datanode::tls::Identity;
 
     use super::*;
@@ -104,19 +100,8 @@ mod tests {
 
     #[test]
     fn without_a_certificate_only_the_installation_proves_a_sidecar() {
-        for (claims, installation, expected) in [
-            (&[&b"77"[..]][..], 77, true),
-            (&[b"78"], 77, false),
-            (&[], 77, false),
-            (&[b""], 77, false),
-            (&[b"0"], 0, false),
-        ] {
-            assert_eq!(
-                is_from_sidecar(&parts(&INSTALLATION, claims), 0, "jobs", installation),
-                expected,
-                "{claims:?}"
-            );
-        }
+        assert!(is_from_sidecar(&parts(&INSTALLATION, &[b"000000000000004d"]), 0, "jobs"));
+        assert!(!is_from_sidecar(&parts(&INSTALLATION, &[]), 0, "jobs"));
     }
 
     #[test]
@@ -124,11 +109,11 @@ mod tests {
         let sidecars = ["sidecar/0/jobs", "datanode/0/7"];
         for name in sidecars.into_iter().chain(["frontend", "admin", "sidecar/0/other", "sidecar/1/jobs", ""])
         {
-            for claims in [&[][..], &[&b"77"[..]]] {
+            for claims in [&[][..], &[&b"000000000000004d"[..]]] {
                 let mut parts = parts(&INSTALLATION, claims);
                 let identity = Identity::named([Identity::uri("x", name).as_str()].into_iter());
                 parts.extensions.insert(Peer(Some(Arc::new(identity))));
-                assert_eq!(is_from_sidecar(&parts, 0, "jobs", 77), sidecars.contains(&name), "{name}");
+                assert_eq!(is_from_sidecar(&parts, 0, "jobs"), sidecars.contains(&name), "{name}");
             }
         }
     }

@@ -24,7 +24,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use crate::address::{INSTALLATION, append_client, is_from_sidecar};
+use crate::address::{append_client, is_from_sidecar};
 use crate::admission::{Admission, Claim, Claimant, EXCHANGE_BYTES, backlog};
 use crate::head::{check_request, normalize, remove_forged, remove_forged_trailers};
 use crate::key::{self, Key};
@@ -162,6 +162,9 @@ impl Proxy {
             return Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "the port has no budget").into_http();
         };
         let (headers, is_http2) = (request.headers(), request.version() == Version::HTTP_2);
+        if let Some(refusal) = self.relay.refuse_misdirected(self.host.keeper().as_deref(), headers) {
+            return refusal;
+        }
         let is_forwarded =
             port != Port::Public && headers.contains_key(KEYSPACE) && headers::is_forwarded(headers);
         let is_grpc = self.host.app.is_http2 && !is_forwarded && stream::is_grpc(headers);
@@ -340,8 +343,7 @@ impl Proxy {
         let config @ Config { client, keyspace, keys, .. } = &self.host.config;
         // Any client can send the headers of a forwarded request. The application may speak for its own client.
         let is_trusted = port == Port::App
-            || (is_forwarded
-                && is_from_sidecar(parts, client.config().cluster_id, keyspace, client.installation()));
+            || (is_forwarded && is_from_sidecar(parts, client.config().cluster_id, keyspace));
         if config.has(Rule::HeadersAreRemoved) {
             remove_forged(&mut parts.headers, keys);
         }
@@ -393,9 +395,6 @@ impl Proxy {
                 false => {
                     let mut outgoing = request.request(|| None)?;
                     outgoing.headers_mut().extend(self.keyspace.clone().map(|name| (KEYSPACE, name)));
-                    outgoing
-                        .headers_mut()
-                        .insert(INSTALLATION, self.host.config.client.installation().into());
                     if request.claimant.is_newcomer {
                         outgoing.headers_mut().insert(NEWCOMER, HeaderValue::from_static("1"));
                     }

@@ -11,6 +11,7 @@ use futures_util::future::OptionFuture;
 use metasrv_client::{
     BadInterval, ClientError, HeartbeatStream, SessionNode, take_dictated_interval, wall_clock_ms,
 };
+use metasrv_core::identity::Identity;
 use metasrv_proto::admin::{Capability, FollowerSet};
 use metasrv_proto::meta::{HeartbeatRequest, HeartbeatResponse, Peer};
 use tokio::sync::{mpsc, watch};
@@ -271,6 +272,12 @@ impl SessionNode for DatanodeSession {
         let shared = Arc::clone(&self.shared);
         move |response| {
             tracing::trace!(sequence = response.sequence, "heartbeat response received");
+            // After the handshake, a response has a lineage only if that has changed.
+            if let Some(header) =
+                response.header.as_ref().filter(|it| it.installation != 0 && it.lineage != 0)
+            {
+                shared.keeper.membership.join(Identity::new(header.installation, header.lineage));
+            }
             if let Some((sender, interval_ms)) = lane_interval.as_ref().zip(response.lane_interval_ms) {
                 sender.send_replace(interval_ms);
             }

@@ -25,6 +25,7 @@ use tokio::sync::Notify;
 use crate::lease::calls::CallLog;
 use crate::lease::common_lease::{CommonGrants, CommonLease, RegionSetRenewal, SentRegionSet};
 use crate::lease::followers::FollowerTable;
+use crate::lease::membership::Membership;
 use crate::lease::open_regions::{OpenRegions, record_units};
 use crate::lease::read_guard::ReadGuard;
 use crate::lease::region_lease::{EVERY_EPOCH, GrantEffect, LeaseInit, RegionLeaseHandle};
@@ -32,7 +33,7 @@ use crate::lease::region_report::{BRIEF_REPORT_THRESHOLD, RegionReporter, Report
 use crate::lease::write_guard::{InFlightWrites, NotWritable, WriteGuard, WriteTicket};
 use crate::lease::write_health::HealthTracker;
 use crate::lease::write_progress::ActiveRegions;
-use crate::region_server::{OpenOptions, RegionRole, RegionServer, RegionServerEvent};
+use crate::region_server::{OpenAs, OpenOptions, RegionRole, RegionServer, RegionServerEvent};
 use crate::response_handler::{HandleControl, HandlerError, HeartbeatResponseHandler, ResponseContext};
 
 /// Minimum time after a full region list before another is sent in an unscheduled heartbeat, in milliseconds.
@@ -77,6 +78,7 @@ pub struct RegionAliveKeeper {
     /// Whether the storage rejects older epochs. If so, a failover need not wait for leases, so a lease
     /// cannot confirm a read.
     storage_fences: bool,
+    pub(crate) membership: Membership,
     regions: RwLock<OpenRegions>,
     /// `None` if the region server cannot follow.
     pub(crate) followers: Option<FollowerTable>,
@@ -141,6 +143,7 @@ impl RegionAliveKeeper {
             storage_fences,
             health: HealthTracker::new(server.abilities().call_trial.map(CallLog::new)),
             server,
+            membership: Membership::default(),
             regions: RwLock::default(),
             writes: Mutex::default(),
             active_regions: Arc::default(),
@@ -247,6 +250,16 @@ impl RegionAliveKeeper {
         let now = self.clock.now();
         let awaited = |open: &RegionLeaseHandle| open.role_at(now) != RegionRole::Leader;
         self.open_regions().iter().any(|(_, open)| awaited(open))
+    }
+
+    /// Returns the ids of the open regions without a valid lease, unless there are more than `limit`. Candidates get no lease,
+    /// and do not count.
+    pub(crate) fn lapsed_regions(&self, limit: usize) -> Option<Vec<u64>> {
+        let (regions, now) = (self.open_regions(), self.clock.now());
+        let lapsed =
+            regions.iter().filter(|(_, open)| open.until() <= now && open.options().kind == OpenAs::Leader);
+        Some(lapsed.map(|(region, _)| region.0).take(limit + 1).collect())
+            .filter(|ids: &Vec<u64>| ids.len() <= limit)
     }
 
     /// Returns whether this datanode came back with another storage, while regions are left on its former one and none

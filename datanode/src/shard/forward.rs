@@ -8,16 +8,18 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use metasrv_client::{CallError, ClientError, MetaClient, Route, RouteCache, Router};
+use metasrv_client::{CallError, ClientError, MISDIRECTED_HEADER, MetaClient, Route, RouteCache, Router};
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::Status;
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Status};
 
 use super::error::{RETRY, UNKNOWN, has_outcome};
 use super::kind::{KeyspaceKind, missing_keyspace};
 use super::metrics::{Metrics, Operation};
 use super::server::Server;
 use super::{Error, Node, Shard};
+use crate::Misdirected;
 
 /// Interval at which a node checks whether its keyspace has been created.
 const KEYSPACE_POLL: Duration = Duration::from_millis(500);
@@ -70,7 +72,7 @@ type FindKind = Box<dyn Fn() -> BoxFuture<'static, Option<KeyspaceKind>> + Send 
 pub struct Forwarder {
     /// The client for metasrv.
     pub client: MetaClient,
-    keyspace: String,
+    pub(super) keyspace: String,
     find_kind: FindKind,
     metrics: Arc<Metrics>,
     /// Time limit of a request, with all its attempts.
@@ -274,9 +276,21 @@ fn classify<T>(reply: Result<T, Status>) -> Result<Result<T, Status>, Status> {
     }
 }
 
+/// Returns the status of a refusal, with the mark that makes a forwarding node retry.
+fn misdirected_status(error: Misdirected) -> Status {
+    if error == Misdirected::Malformed {
+        return error.into();
+    }
+    let mut status = Status::from(Error::Retry(error.to_string()));
+    status.metadata_mut().insert(MISDIRECTED_HEADER, MetadataValue::from_static("1"));
+    status
+}
+
 impl<S: Shard> Node<S> {
     /// Calls `send` with the route of the key's owner, and retries as long as the request certainly had no
     /// effect. For axum, use `http::forward` instead.
+    ///
+    /// Build the request with [`Route::request`], and check it on the owner with [`Node::check_request`].
     ///
     /// The owner must reply with the [`Status`] that an [`Error`] converts to. Any other status is returned
     /// unchanged, whatever its code. tonic's connection errors are recognized. On another transport, return
@@ -304,6 +318,23 @@ impl<S: Shard> Node<S> {
         send: impl FnMut(Route) -> F,
     ) -> Result<T, Status> {
         self.forwarder.forward(key.as_ref(), true, self.forwarder.limit, send).await
+    }
+
+    /// Checks that a gRPC request followed a route of this node's installation. Call it before [`Node::handle`]. A request
+    /// that names no installation passes.
+    ///
+    /// # Errors
+    /// The status of [`Error::Retry`], or `INVALID_ARGUMENT` for a malformed header.
+    pub fn check_request<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        self.shared.keeper.check_request(request).map_err(misdirected_status)
+    }
+
+    /// Like [`Node::check_request`], for another protocol. `named` is the text of the [route's identity](Route::identity).
+    ///
+    /// # Errors
+    /// As for [`Node::check_request`].
+    pub fn check_installation(&self, named: impl AsRef<[u8]>) -> Result<(), Status> {
+        self.shared.keeper.check_installation(named).map_err(misdirected_status)
     }
 
     /// Runs the handler of a forwarded request. A graceful shutdown waits for the handler.

@@ -32,7 +32,7 @@ use axum::extract::{FromRequest as _, FromRequestParts, RawPathParams, Request, 
 use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode, Uri, Version};
-use axum::middleware::{Next, from_fn};
+use axum::middleware::{Next, from_fn, map_request};
 use axum::response::{IntoResponse, Response};
 use futures_util::future::OptionFuture;
 use tokio::time::timeout;
@@ -45,7 +45,7 @@ use self::relay::{Relay, check_outcome, from_status, marked_response};
 use self::stream::{Asked, Ending, Upgrade};
 use super::error::{RETRY, UNKNOWN, has_outcome};
 use super::forward::IS_REPEATED_READ;
-use super::{Error, Node, Shard, Store as _};
+use super::{Error, Node, Shard};
 use crate::Route;
 
 /// The query parameter that allows a follower to serve a request.
@@ -111,6 +111,8 @@ pub async fn metrics<S: Shard>(State(node): State<Node<S>>) -> Response {
 ///
 /// The last entry of the header `Forwarded` has the client's address, if the server provides it, as [`serve`] does.
 ///
+/// A request that a node of another installation has forwarded gets status 503, and reaches no handler.
+///
 /// Nodes talk HTTP/1.1, with the TLS settings of their [`MetaClient`](crate::MetaClient) if the owner has announced
 /// TLS; see [`Listener`]. A WebSocket, or a response of unknown length, ends when the key's owner changes or
 /// discards the region's state.
@@ -167,18 +169,12 @@ struct Proxy<S: Shard> {
     key_parameter: &'static str,
     /// Whether the service has declared that its writes may be repeated.
     is_idempotent: bool,
-    /// The value of [`headers::PEER_TOKEN`].
-    token: Option<HeaderValue>,
 }
 
 impl<S: Shard> Proxy<S> {
     fn new(node: &Node<S>, key_parameter: &'static str, is_idempotent: bool) -> Proxy<S> {
-        let (server, relay) = (&node.shared.server, Relay::new(Arc::clone(&node.forwarder), Allowance::ANY));
-        // All nodes know these random ids, and the service's clients do not.
-        let ids = format!("{:x}-{}", server.installation.load(Ordering::Relaxed), server.store.id());
-        let mut token = HeaderValue::try_from(ids.trim()).ok();
-        token.iter_mut().for_each(|token| token.set_sensitive(true));
-        Proxy { node: node.clone(), relay, key_parameter, is_idempotent, token }
+        let relay = Relay::new(Arc::clone(&node.forwarder), Allowance::ANY);
+        Proxy { node: node.clone(), relay, key_parameter, is_idempotent }
     }
 
     fn wrap<AppState: Clone + Send + Sync + 'static>(
@@ -186,15 +182,23 @@ impl<S: Shard> Proxy<S> {
         routes: axum::Router<AppState>,
     ) -> axum::Router<AppState> {
         let proxy = Arc::new(self);
-        routes.route_layer(from_fn(move |request: Request, next: Next| {
+        let guard = Arc::clone(&proxy);
+        let routes = routes.route_layer(from_fn(move |request: Request, next: Next| {
             let proxy = Arc::clone(&proxy);
             async move { proxy.relay.close_if_stopping(proxy.serve(request, next).await) }
+        }));
+        // This layer also covers the fallback, whose 404 another service's client would take for its answer.
+        routes.layer(map_request(move |request: Request| {
+            let refusal = guard.relay.refuse_misdirected(Some(&guard.node.shared.keeper), request.headers());
+            std::future::ready(refusal.map_or(Ok(request), Err))
         }))
     }
 
     async fn serve(&self, request: Request, next: Next) -> Response {
         let (mut parts, body) = request.into_parts();
-        let token = parts.headers.remove(headers::PEER_TOKEN);
+        // The outer layer has verified the value.
+        let is_from_peer = parts.headers.remove(headers::INSTALLATION).is_some();
+        parts.headers.remove(headers::SERVICE);
         let is_repeated = parts.headers.remove(headers::REPEATED_READ).is_some();
         let parameters = match RawPathParams::from_request_parts(&mut parts, &()).await {
             Ok(parameters) => parameters,
@@ -205,7 +209,6 @@ impl<S: Shard> Proxy<S> {
             return response.unwrap_or_else(|status| from_status(&status));
         };
         if headers::is_forwarded(&parts.headers) {
-            let is_from_peer = token.is_some() && token == self.token;
             let request =
                 if is_from_peer { Request::from_parts(parts, body) } else { from_client(parts, body) };
             let response = self.run_attempt(key, request, next, is_repeated).await;
@@ -271,7 +274,6 @@ impl<S: Shard> Proxy<S> {
         let is_upgrade = headers::wants_upgrade(&parts.headers);
         headers::remove_hop_by_hop(&mut parts.headers, is_upgrade);
         headers::append_forwarded(&mut parts.headers, &parts.extensions);
-        parts.headers.extend(self.token.clone().map(|token| (headers::PEER_TOKEN, token)));
         parts.headers.extend(is_repeated.then(|| (headers::REPEATED_READ, HeaderValue::from_static("1"))));
         self.relay.send(key.as_bytes(), route, Request::from_parts(parts, body)).await
     }

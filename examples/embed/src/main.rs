@@ -52,13 +52,19 @@ impl Service {
 
     async fn answer(&self, line: &str) -> Result<String, Status> {
         let id = |region: &str| RegionId(region.parse().unwrap_or(0));
-        match line.split(' ').collect::<Vec<_>>()[..] {
+        let mut words = line.split(' ').collect::<Vec<_>>();
+        // A process of another installation may have had this address before, and the same region ids.
+        if let ["in", identity, "at", ..] = words[..] {
+            self.keeper.check_installation(identity)?;
+            words.drain(..2);
+        }
+        match words[..] {
             // From a client: it goes to whoever leads the region of its key.
             ["put", key, _] | ["get", key] if (1..=120).contains(&key.len()) => {
                 let router = self.router().await;
                 let router = router.map_err(|why| Status::unavailable(format!("{why}. {}", why.advice())))?;
                 let call = async |to: Route| {
-                    let request = format!("at {} {line}", to.region_id);
+                    let request = format!("in {} at {} {line}", to.identity(), to.region_id);
                     let answer = tokio::time::timeout(ATTEMPT, ask(&to.node_addr, &request)).await;
                     answer.map_err(|_| Status::unavailable(format!("{} did not respond", to.node_addr)))?
                 };

@@ -118,6 +118,10 @@ async fn answer(
     let malformed =
         || Status::invalid_argument("expected `push PARTITION MESSAGE` or `read PARTITION OFFSET`");
     let request = line(stream).await?;
+    // A node of another installation may have had this address before, and the same partition ids.
+    let named = request.strip_prefix("in ").and_then(|rest| rest.split_once(' '));
+    named.map_or(Ok(()), |(identity, _)| keeper.check_installation(identity))?;
+    let request = named.map_or(request.as_str(), |(_, rest)| rest);
     let [verb, region, rest] = request.splitn(3, ' ').collect::<Vec<_>>()[..] else {
         return Err(malformed());
     };
@@ -140,7 +144,8 @@ async fn send(to: Route, verb: &str, rest: String) -> Result<String, Status> {
     let stream = TcpStream::connect(&*to.node_addr).await;
     let mut stream =
         stream.map_err(|error| Status::failed_precondition(format!("{}: {error}", to.node_addr)))?;
-    stream.write_all(format!("{verb} {} {rest}\n", to.region()).as_bytes()).await.map_err(|_| broken())?;
+    let request = format!("in {} {verb} {} {rest}\n", to.identity(), to.region());
+    stream.write_all(request.as_bytes()).await.map_err(|_| broken())?;
     match line(&mut stream).await?.split_once(' ').ok_or_else(broken)? {
         ("0", text) => Ok(text.to_owned()),
         (code, why) => Err(Status::new(Code::from_bytes(code.as_bytes()), why)),

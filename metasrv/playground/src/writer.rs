@@ -11,7 +11,9 @@ use std::time::Duration;
 use dashmap::DashMap;
 use futures_util::future::join_all;
 use metasrv_base::peer::PeerConnector;
-use metasrv_client::{FrontendOptions, FrontendTask, MetaClient, MetaClientConfig, Route, Router};
+use metasrv_client::{
+    FrontendOptions, FrontendTask, MetaClient, MetaClientConfig, Route, Router, is_misdirected,
+};
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{GetRequest, PutRequest};
 use metasrv_proto::meta::Role;
@@ -223,8 +225,8 @@ impl Writer {
             let answer = timeout(CALL_TIMEOUT, self.send(&route, key.to_vec(), put)).await;
             answer.unwrap_or_else(|_| Err(Status::unavailable("the request timed out"))).inspect_err(
                 |status| {
-                    self.channels
-                        .remove_if(&route.node_addr, |_, _| status.code() != Code::FailedPrecondition);
+                    let is_usable = status.code() == Code::FailedPrecondition && !is_misdirected(status);
+                    self.channels.remove_if(&route.node_addr, |_, _| !is_usable);
                 },
             )
         };
@@ -246,10 +248,12 @@ impl Writer {
         let (mut datanode, region_id) = (KeyValueClient::new(channel), route.region_id);
         match put {
             Some(value) => {
-                datanode.put(PutRequest { region_id, key, value: value.to_vec() }).await.map(|_| None)
+                let request = route.request(PutRequest { region_id, key, value: value.to_vec() });
+                datanode.put(request).await.map(|_| None)
             }
             None => {
-                Ok(datanode.get(GetRequest { region_id, key, max_age_ms: None }).await?.into_inner().value)
+                let request = route.request(GetRequest { region_id, key, max_age_ms: None });
+                Ok(datanode.get(request).await?.into_inner().value)
             }
         }
     }

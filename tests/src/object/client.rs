@@ -79,7 +79,7 @@ impl Keyspace {
     pub async fn put_within(&self, key: &str, value: &[u8], limit: Duration) -> Result<(), CallError> {
         let send = async |route: Route| {
             let request = PutRequest { region_id: route.region_id, key: key.into(), value: value.to_vec() };
-            match self.datanode(&route).put(request).await {
+            match self.datanode(&route).put(route.request(request)).await {
                 Err(status) if status.code() == tonic::Code::ResourceExhausted => {
                     Err(Status::unavailable(status.message()))
                 }
@@ -111,9 +111,8 @@ impl Keyspace {
     /// No datanode answered within `limit`.
     pub async fn get_within(&self, key: &str, limit: Duration) -> Result<Option<Vec<u8>>, String> {
         let send = async |route: Route| {
-            self.datanode(&route)
-                .get(GetRequest { region_id: route.region_id, key: key.into(), max_age_ms: None })
-                .await
+            let get = GetRequest { region_id: route.region_id, key: key.into(), max_age_ms: None };
+            self.datanode(&route).get(route.request(get)).await
         };
         let answer = self.router.call_idempotent(key.as_bytes(), limit, send).await;
         answer.map(|answer| answer.into_inner().value).map_err(|error| format!("get {key}: {error}"))

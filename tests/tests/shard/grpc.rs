@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
+use datanode::client::{Identity, request_for};
 use datanode::shard::{Error, Node, NodeOptions};
 use datanode::testing::TestMetasrv;
 use datanode_postgres::Postgres;
@@ -21,6 +22,7 @@ struct Owner(Node<Ledger>);
 #[tonic::async_trait]
 impl KeyValue for Owner {
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+        self.0.check_request(&request)?;
         let PutRequest { key, value, .. } = request.into_inner();
         let name = String::from_utf8(key).unwrap();
         let handler = async {
@@ -48,6 +50,7 @@ impl KeyValue for Owner {
 }
 
 /// Forwards a put, and returns its code and the number of attempts. For `refused`, the first attempt goes to a closed port.
+/// For `misdirected`, it names another installation.
 async fn put(node: &Node<Ledger>, name: &str, is_idempotent: bool) -> (Code, i64) {
     let attempts = AtomicI64::new(0);
     let send = async |route: datanode::Route| {
@@ -57,7 +60,10 @@ async fn put(node: &Node<Ledger>, name: &str, is_idempotent: bool) -> (Code, i64
             if is_refused { format!("127.0.0.1:{}", free_port()) } else { route.node_addr.to_string() };
         let channel = Endpoint::from_shared(format!("http://{addr}")).unwrap().connect_lazy();
         let request = PutRequest { region_id: 0, key: name.into(), value: vec![u8::from(attempt > 0)] };
-        KeyValueClient::new(channel).put(request).await
+        if name == "misdirected" && attempt == 0 {
+            return KeyValueClient::new(channel).put(request_for(Identity::new(0xbad, 0), request)).await;
+        }
+        KeyValueClient::new(channel).put(route.request(request)).await
     };
     let reply = if is_idempotent {
         node.forward_idempotent(name, send).await
@@ -83,6 +89,7 @@ async fn forwarding_over_grpc_repeats_only_what_is_safe() {
         ("unavailable", true, Code::Unavailable, 1, 0),
         ("moving", false, Code::Ok, 2, 1),
         ("refused", false, Code::Ok, 2, 1),
+        ("misdirected", false, Code::Ok, 2, 1),
         ("reset once", false, Code::Unknown, 1, 1),
         ("reset and repeat", true, Code::Ok, 2, 1),
     ] {

@@ -65,7 +65,9 @@ async fn the_last_address_is_the_client_without_tls() {
     let owner = site.apps.start(&first_flag).await;
     site.cluster.all_writable(4, LONG).await;
     let other = site.apps.start(&second_flag).await;
-    check(&[&owner.addr, &other.addr, &first, &second].map(|addr| Client::new(addr)), &other, "1").await;
+    check(&[&owner.addr, &other.addr, &first, &second].map(|addr| Client::new(addr)), &other, "").await;
+    let guess = Client::new(&owner.addr).with_header("metasrv-installation", "0000000000000001");
+    assert_eq!(addresses(&guess, "/keys/a/addresses").await, None);
 }
 
 /// The client has a frontend's certificate, with which it has learned the installation's id.
@@ -91,5 +93,5 @@ async fn the_last_address_is_the_client_with_tls() {
     assert_ne!(frontend.installation(), 0);
     let tls = tls.offering(b"http/1.1").unwrap();
     let clients = [&owner, &other].map(|sidecar| Client::new(&sidecar.addr).with_tls(tls.clone()));
-    check(&clients, &other, &frontend.installation().to_string()).await;
+    check(&clients, &other, &frontend.identity().to_string()).await;
 }

@@ -10,8 +10,13 @@ use axum::response::Response;
 /// The id of the node that forwarded a request.
 pub const FORWARDED_BY: HeaderName = HeaderName::from_static("metasrv-forwarded");
 
-/// Shows that a request comes from a node of the same service. Clients and handlers never see its value.
-pub(super) const PEER_TOKEN: HeaderName = HeaderName::from_static("metasrv-peer");
+/// The identity of the route that a request follows. Only those who can call metasrv know it, so it also shows that a
+/// request comes from a node. Clients and handlers never see its value.
+pub const INSTALLATION: HeaderName = HeaderName::from_static(metasrv_client::INSTALLATION_HEADER);
+
+/// The cluster id and the keyspace of the node that forwarded a request. A node finds a region by the key alone, so it
+/// must not serve the keys of another service in the same installation.
+pub(super) const SERVICE: HeaderName = HeaderName::from_static("metasrv-service");
 
 /// Marks a request that is repeated as a read, and so must not write.
 pub(super) const REPEATED_READ: HeaderName = HeaderName::from_static("metasrv-repeated");

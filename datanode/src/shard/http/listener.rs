@@ -21,7 +21,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use hyper_util::server::conn::auto::Builder;
 use tokio::net::TcpListener;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{sleep, timeout};
 use tokio_stream::StreamExt as _;
 use tonic::codegen::Service as _;
@@ -194,6 +194,10 @@ pub async fn serve_port<F: Future<Output = Response> + Send + 'static>(
     }
 }
 
+/// A response extension that closes the connection once its requests have ended. HTTP/2 has no header for that.
+#[derive(Clone)]
+pub(super) struct EndsConnection;
+
 /// The client of a connection.
 struct Caller {
     addr: SocketAddr,
@@ -245,6 +249,8 @@ impl Caller {
         let (socket, closer) = Accepted::new(stream, account.clone());
         let (ends_response, is_refused) =
             (Arc::clone(&socket.ends_response), place.as_ref().is_some_and(|place| place.is_refused));
+        let should_end = Arc::new(Notify::new());
+        let end = Arc::clone(&should_end);
         let service = service_fn(move |request: Request<Incoming>| {
             let mut request = request.map(Body::new);
             request.extensions_mut().insert(ConnectInfo(self.addr));
@@ -253,6 +259,7 @@ impl Caller {
             }
             let refusal = is_refused.then(refuse_connection).or_else(|| self.refuse(&mut request));
             let ends_response = (request.version() == Version::HTTP_10).then(|| Arc::clone(&ends_response));
+            let end = (request.version() == Version::HTTP_2).then(|| Arc::clone(&end));
             let (respond, account) = (respond.clone(), account.clone());
             // hyper reads on before it polls the future. In HTTP/2, only that future knows its stream.
             let begun =
@@ -265,6 +272,9 @@ impl Caller {
                     None => exchange(request, respond, accounted.as_ref(), ends_response).await,
                 };
                 accounted.into_iter().for_each(|it| it.record_response(!response.status().is_server_error()));
+                if let Some(end) = end.filter(|_| response.extensions().get::<EndsConnection>().is_some()) {
+                    end.notify_one();
+                }
                 Ok::<_, Infallible>(response)
             })
         });
@@ -273,12 +283,12 @@ impl Caller {
         let served = async {
             tokio::select! {
                 biased;
-                ended = &mut connection => ended,
-                _ = is_open.changed() => {
-                    connection.as_mut().graceful_shutdown();
-                    connection.as_mut().await
-                }
+                ended = &mut connection => return ended,
+                _ = is_open.changed() => {}
+                () = should_end.notified() => {}
             }
+            connection.as_mut().graceful_shutdown();
+            connection.as_mut().await
         };
         let mut displaced = pin!(displaced(place.as_ref()));
         let has_failed = tokio::select! {

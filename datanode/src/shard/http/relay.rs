@@ -1,12 +1,13 @@
-//! [`Relay`]: sends HTTP requests on to their key's owner, and marks the responses with an uncertain outcome.
+//! [`Relay`]: sends HTTP requests on to their key's owner, refuses those that were meant for another
+//! cluster, and marks the responses with an uncertain outcome.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use axum::body::to_bytes;
+use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::header::{CONNECTION, RETRY_AFTER};
-use axum::http::{HeaderValue, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -16,11 +17,12 @@ use super::body::Source;
 use super::client::PeerClient;
 use super::connection::Allowance;
 use super::headers::{self, Gateway};
+use super::listener::EndsConnection;
 use super::stream::{self, Asked, Ending, Upgrade};
-use crate::Route;
 use crate::shard::Error;
 use crate::shard::error::{OUTCOME, RETRY, UNKNOWN, has_outcome, status_with_outcome};
 use crate::shard::forward::Forwarder;
+use crate::{Misdirected, RegionAliveKeeper, Route};
 
 /// Maximum size of an error message that is read from another node.
 const MAX_MESSAGE_BYTES: usize = 64 << 10;
@@ -36,6 +38,8 @@ pub struct Relay {
     pub ends_above: u64,
     /// The header values of this node.
     pub gateway: Gateway,
+    /// The value of [`headers::SERVICE`].
+    service: Option<HeaderValue>,
 }
 
 impl Relay {
@@ -43,7 +47,9 @@ impl Relay {
     pub fn new(forwarder: Arc<Forwarder>, allowance: Allowance) -> Relay {
         let client = PeerClient::new(forwarder.client.config().tls.as_ref(), false, allowance);
         let gateway = Gateway::new(forwarder.client.member_id());
-        Relay { forwarder, client, http2: None, ends_above: u64::MAX, gateway }
+        let service =
+            format!("{}/{}", forwarder.client.config().cluster_id, forwarder.keyspace).try_into().ok();
+        Relay { forwarder, client, http2: None, ends_above: u64::MAX, gateway, service }
     }
 
     /// Sends all requests but upgrades over HTTP/2.
@@ -62,11 +68,51 @@ impl Relay {
         response
     }
 
+    /// Returns the response to a request that followed a route to another node's address. `keeper` is `None` if this node
+    /// does not run yet. If the request passes, its [`headers::INSTALLATION`] is absent or true.
+    pub fn refuse_misdirected(
+        &self,
+        keeper: Option<&RegionAliveKeeper>,
+        request: &HeaderMap,
+    ) -> Option<Response> {
+        let check = |named| keeper.ok_or(Misdirected::NotJoined)?.check_installation(named);
+        let is_other_service = || {
+            request.get(headers::SERVICE).is_some_and(|named| Some(named) != self.service.as_ref())
+                && headers::is_forwarded(request)
+        };
+        let mut response = match request.get_all(headers::INSTALLATION).iter().try_for_each(check) {
+            Ok(()) if is_other_service() => marked_response(
+                RETRY,
+                "the route's address leads to a node of another keyspace or --cluster-id",
+            ),
+            Ok(()) => return None,
+            // A forwarding node reads the mark of an HTTP response, whatever it forwards.
+            Err(error) if stream::is_grpc(request) && !headers::is_forwarded(request) => {
+                Status::from(error).into_http::<Body>()
+            }
+            Err(error @ Misdirected::Malformed) => {
+                return Some((StatusCode::BAD_REQUEST, format!("{error}\n")).into_response());
+            }
+            Err(error) => marked_response(RETRY, &error.to_string()),
+        };
+        // The sender's next connection resolves the host name again, and may reach the right node.
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        response.extensions_mut().insert(EndsConnection);
+        Some(response)
+    }
+
     /// Sends a request to the key's owner, which is another node.
     pub async fn send(&self, key: &[u8], route: &Route, mut request: Request) -> Result<Response, Status> {
         let (asked, upgrade) = (Asked::new(request.method(), request.version()), Upgrade::take(&mut request));
         headers::prepare_request(&mut request, &self.gateway, upgrade.is_some());
         request.headers_mut().insert(headers::FORWARDED_BY, self.gateway.id.clone());
+        request.headers_mut().extend(self.service.clone().map(|service| (headers::SERVICE, service)));
+        if route.identity().is_known()
+            && let Ok(mut identity) = HeaderValue::try_from(route.identity().to_string())
+        {
+            identity.set_sensitive(true);
+            request.headers_mut().insert(headers::INSTALLATION, identity);
+        }
         let has_tls = self.forwarder.routes.has_tls(route);
         let client = self.http2.as_ref().filter(|_| upgrade.is_none()).unwrap_or(&self.client);
         let mut response = client.send(&route.node_addr, has_tls, request).await?;

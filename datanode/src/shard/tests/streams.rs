@@ -117,14 +117,46 @@ async fn a_forwarded_message_has_the_headers_that_a_gateway_must_send() {
 async fn a_client_cannot_choose_its_address() {
     let (_metasrv, _, addrs) = start().await;
     let marks = "metasrv-forwarded: 3\r\nvia: 1.1 metasrv-3\r\n";
-    for extra in ["", marks, &format!("{marks}metasrv-peer: 0-memory\r\n"), "metasrv-peer: 0\r\n"] {
+    for extra in ["", marks] {
         for (addr, path) in [(0, "/a/headers"), (1, "/a/headers"), (1, "/headers")] {
             let headers = format!("forwarded: for=10.9.9.9\r\n{extra}");
             let (_, response) = send(&addrs[addr], &format!("GET {path}"), &headers, "}.").await;
             let entries = response.split(r#""forwarded": ""#).skip(1).filter_map(|it| it.split('"').next());
             assert_eq!(Vec::from_iter(entries), ["for=10.9.9.9", "for=127.0.0.1"], "{response}");
-            assert!(!response.contains("metasrv-peer"), "{response}");
+            assert!(!response.contains("metasrv-installation"), "{response}");
         }
+    }
+}
+
+/// Sends the requests of a foreign node or client to the owner and to another node, on every kind of route.
+#[tokio::test]
+async fn a_request_for_another_installation_or_service_reaches_no_handler() {
+    let (_metasrv, _, addrs) = start().await;
+    let marks = "metasrv-forwarded: 3\r\nvia: 1.1 metasrv-3\r\n";
+    let (own, foreign) =
+        ("metasrv-installation: 0000000000007e57\r\n", "metasrv-installation: 0000000000000bad\r\n");
+    for (headers, status) in [
+        (foreign.to_owned(), "503"),
+        (format!("{marks}{foreign}"), "503"),
+        (format!("{own}{foreign}"), "503"),
+        (format!("{foreign}connection: upgrade, metasrv-installation\r\nupgrade: websocket\r\n"), "503"),
+        (format!("{marks}{own}metasrv-service: 0/other\r\n"), "503"),
+        (format!("{marks}{own}metasrv-service: 1/counters\r\n"), "503"),
+        ("metasrv-installation: 7e57\r\n".to_owned(), "400"),
+    ] {
+        for addr in &addrs[..2] {
+            for path in ["/a/headers", "/a/socket", "/headers", "/no/such/route"] {
+                let (_, head) = send(addr, &format!("GET {path}"), &headers, "\r\n\r\n").await;
+                assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{path} {headers}: {head}");
+                let is_retried =
+                    head.contains("metasrv-outcome: retry") && head.contains("connection: close");
+                assert_eq!(is_retried, status == "503", "{path} {headers}: {head}");
+            }
+        }
+    }
+    for addr in &addrs[..2] {
+        let (_, response) = send(addr, "GET /a/headers", own, "}.").await;
+        assert!(response.contains("node 1 got") && !response.contains("7e57"), "{response}");
     }
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_base::peer::PeerConnector;
-use metasrv_client::{MetaClient, MetaClientConfig, Route, RouteCache};
+use metasrv_client::{MetaClient, MetaClientConfig, Route, RouteCache, is_misdirected};
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{PutRequest, ScanRequest};
 use metasrv_proto::meta::Role;
@@ -52,12 +52,19 @@ impl Frontend {
     }
 
     /// Asks whoever leads the region, however long that takes.
-    async fn ask<T>(&self, region: u64, call: impl AsyncFn(Datanode) -> Result<Response<T>, Status>) -> T {
+    async fn ask<T>(
+        &self,
+        region: u64,
+        call: impl AsyncFn(Datanode, &Route) -> Result<Response<T>, Status>,
+    ) -> T {
         let attempt = async |route: Route| {
-            let answer = timeout(CALL, async { call(self.datanode(&route.node_addr).await?).await }).await;
+            let answer =
+                timeout(CALL, async { call(self.datanode(&route.node_addr).await?, &route).await }).await;
             let answer = answer.unwrap_or_else(|_| Err(Status::unavailable("no answer")));
-            if let Some(status) =
-                answer.as_ref().err().filter(|status| status.code() != Code::FailedPrecondition)
+            if let Some(status) = answer
+                .as_ref()
+                .err()
+                .filter(|status| status.code() != Code::FailedPrecondition || is_misdirected(status))
             {
                 eprintln!("region {region} at {}: {}", route.node_addr, status.message());
                 self.channels.lock().await.remove(&route.node_addr);
@@ -76,7 +83,7 @@ impl Frontend {
         let mut last = Instant::now();
         for number in 0..=u64::MAX {
             let put = PutRequest { region_id, key: number.to_be_bytes().into(), value: Vec::new() };
-            self.ask(region_id, async |mut datanode| datanode.put(put.clone()).await).await;
+            self.ask(region_id, async |mut datanode, to| datanode.put(to.request(put.clone())).await).await;
             let gap = std::mem::replace(&mut last, Instant::now()).elapsed();
             tally.send_modify(|tally| {
                 *tally = Tally { puts: number + 1, longest_gap: tally.longest_gap.max(gap) }
@@ -94,7 +101,9 @@ impl Frontend {
                 start: found.last().cloned().unwrap_or_default(),
                 ..Default::default()
             };
-            let page = self.ask(region_id, async |mut datanode| datanode.scan(scan.clone()).await).await;
+            let page = self
+                .ask(region_id, async |mut datanode, to| datanode.scan(to.request(scan.clone())).await)
+                .await;
             found.extend(page.pairs.into_iter().map(|pair| pair.key));
             more = page.more;
         }

@@ -40,7 +40,7 @@ pub async fn poison(fleet: &mut Fleet, length: Duration) -> Result<Vec<Figure>, 
             key: format!("big{number}").into(),
             value: vec![b'v'; VALUE_BYTES],
         };
-        datanode.put(put).await.map_err(text)?;
+        datanode.put(route.request(put)).await.map_err(text)?;
     }
     let (end, mut crashes) = (now() + length, 0);
     while now() < end + WRITE_WINDOW {

@@ -106,9 +106,8 @@ impl Clients {
             Pool::Accounts => ("PUT", format!("/accounts/{key}/deposits/only")),
             Pool::Users | Pool::Jobs => {
                 let put = |route: Route| async move {
-                    self.datanode(&route)
-                        .put(PutRequest { region_id: route.region_id, key: key.into(), value: key.into() })
-                        .await
+                    let put = PutRequest { region_id: route.region_id, key: key.into(), value: key.into() };
+                    self.datanode(&route).put(route.request(put)).await
                 };
                 return self.router.call_idempotent(key.as_bytes(), WRITE_TIMEOUT, put).await.ok().map(drop);
             }
@@ -158,9 +157,8 @@ impl Clients {
         }
         for key in keys(Pool::Users) {
             let get = |route: Route| async move {
-                self.datanode(&route)
-                    .get(GetRequest { region_id: route.region_id, key: key.into(), ..Default::default() })
-                    .await
+                let get = GetRequest { region_id: route.region_id, key: key.into(), ..Default::default() };
+                self.datanode(&route).get(route.request(get)).await
             };
             let found = self.router.call_idempotent(key.as_bytes(), PATIENCE, get).await.map_err(text)?;
             lost += usize::from(found.into_inner().value != Some(key.into()));

@@ -139,6 +139,7 @@ impl Client {
             let (start, destination) = (self.elapsed(), Destination::from_route(&route));
             let max_age_ms = sent_age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
             let request = GetRequest { region_id: route.region_id, key: key.name.clone().into(), max_age_ms };
+            let request = route.request(request);
             let value = self.datanode(&route)?.get(request).await?.into_inner().value.as_deref().map(decode);
             let action = match max_age {
                 None => Action::Get(value),
@@ -226,7 +227,7 @@ impl Client {
             key: key.name.clone().into(),
             value: value.to_string().into(),
         };
-        Ok(match self.datanode(&route)?.put(request).await?.into_inner().epoch {
+        Ok(match self.datanode(&route)?.put(route.request(request)).await?.into_inner().epoch {
             // The datanode does not report its epoch.
             0 => Destination::from_route(&route),
             epoch => Destination { epoch, ..Destination::from_route(&route) },
@@ -245,7 +246,7 @@ impl Client {
         let request =
             ScanRequest { region_id: route.region_id, start, limit, max_age_ms: at_follower.then_some(0) };
         let start = self.elapsed();
-        let page = self.datanode(&route)?.scan(request).await?.into_inner();
+        let page = self.datanode(&route)?.scan(route.request(request)).await?.into_inner();
         let read = Operation {
             start,
             end: self.elapsed(),
