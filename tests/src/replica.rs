@@ -34,6 +34,8 @@ pub struct Replica {
     pub programs: Programs,
     /// Time limit of [`Replica::status`] and [`Replica::ask_leader`].
     pub call_timeout: Duration,
+    /// The setting `unnamed-storage` for the next start. By default, test datanodes without a storage id share one.
+    pub unnamed_storage: Option<String>,
     /// What comes after `metasrv serve --name … --grpc-addr … --http-addr …`.
     arguments: Vec<String>,
     place: Place,
@@ -56,6 +58,7 @@ impl Replica {
             process: None,
             programs: Programs::default(),
             call_timeout: Duration::from_secs(2),
+            unnamed_storage: Some("unnamed".to_owned()),
             arguments,
             channel: channel(&format!("{}:{grpc_port}", place.host)),
             place,
@@ -85,10 +88,12 @@ impl Replica {
         ];
         arguments.extend(self.arguments.iter().cloned());
         let namespace = self.place.namespace.as_deref();
-        // Releases that lack this setting ignore its variable, but refuse its flag.
+        // Releases that lack these settings ignore their variables, but refuse their flags.
         let plaintext = (!metasrv_settings::address::is_loopback(&self.place.host))
             .then(|| ("METASRV_ALLOW_PLAINTEXT".to_owned(), "true".to_owned()));
-        let (variables, program) = (plaintext.as_slice(), self.programs.path("metasrv"));
+        let unnamed = self.unnamed_storage.clone().map(|id| ("METASRV_UNNAMED_STORAGE".to_owned(), id));
+        let (variables, program) =
+            (&Vec::from_iter(plaintext.into_iter().chain(unnamed)), self.programs.path("metasrv"));
         self.process =
             Some(Process::start_with(namespace, variables, &self.name, &program, arguments, directory));
     }

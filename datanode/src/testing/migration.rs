@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use metasrv_core::id::{NodeId, RegionId};
-use metasrv_core::placement::suitable;
 use metasrv_core::procedure::instruction::{
     AddressedInstruction, Answer, Instruction, NodeView, Presence, Reply, Report,
 };
@@ -56,11 +55,7 @@ impl Leader {
         let (from, epoch, candidates) = (region.led.node, region.led.epoch, self.candidates());
         let target =
             candidates.iter().find(|it| it.node == to).ok_or(format!("start datanode {to} first"))?;
-        if let Some(why) = target.exclusion_for(
-            Some(from),
-            suitable(&candidates, Some(from), &region.storage),
-            region.needs(),
-        ) {
+        if let Some(why) = target.exclusion_for(Some(from), region.needs()) {
             return Err(format!("datanode {to} cannot take region {id}: {why}"));
         }
         let migration = Migration {

@@ -30,7 +30,7 @@ const MAX_REGION_STATS: usize = 100_000;
 /// Maximum size of an address, in bytes.
 const MAX_ADDR_BYTES: usize = 256;
 /// Maximum size of a name, version, engine or subject, in bytes.
-const MAX_NAME_BYTES: usize = 256;
+pub(crate) const MAX_NAME_BYTES: usize = 256;
 /// Maximum by which a node's term may exceed the leader's, as after a restore from a backup. Allows one
 /// leader change per minute for ten weeks.
 const MAX_TERMS_AHEAD: u64 = 100_000;
@@ -193,6 +193,10 @@ pub fn check_body(request: &HeartbeatRequest, node: &NodeKey) -> Result<(), Stat
     }
     if let Some(storage) = &request.storage {
         check_storage(storage)?;
+    }
+    let lapsed = request.lease_report.as_ref().map_or(0, |report| report.lapsed_region_ids.len());
+    if lapsed > MAX_REGION_STATS {
+        return Err(exceeded("lease_report.lapsed_region_ids", MAX_REGION_STATS, lapsed));
     }
     check_length("dead_addresses", &request.dead_addresses, MAX_LOCATION_BYTES)?;
     if request.served.len() > MAX_SERVED_REGIONS {

@@ -33,8 +33,8 @@ use metasrv_core::procedure::ProcedureId;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::StoredEvent;
 use metasrv_store::schema::event::{self, DataOutcome, RouteChange};
-use metasrv_store::store::MAX_CHANGES;
 use metasrv_store::store::fenced::CommitError;
+use metasrv_store::store::fenced::MAX_WRITES;
 
 use crate::context::pools::Pools;
 use crate::context::tasks::Tasks;
@@ -196,7 +196,7 @@ impl Failover {
             cx.leader.recovery().check_storages(now);
             cx.leader.report_unreadable_records(now);
             let batch_size = cx.leader.writer().batch_size();
-            if batch_size + 1 < MAX_CHANGES {
+            if batch_size + 1 < MAX_WRITES {
                 let what = format!(
                     "etcd refused a transaction as too large, so the leader changes at most {batch_size} records at once"
                 );
@@ -628,7 +628,7 @@ impl LostNodeSnapshot {
     ) -> Self {
         let health = leader.nodes().health(node, &leader.nodes().silence_clock(), now);
         let (holder, exit_proof) = (node.process.current(), node.process.exit_proof());
-        let is_fenced = leader.fencing().is_relied_on_for(node.storage.id());
+        let is_fenced = leader.fencing().is_storage_fenced(node);
         LostNodeSnapshot { key: *key, pool: node.pool(key), health, holder, exit_proof, is_fenced, regions }
     }
 }

@@ -50,7 +50,7 @@ pub struct Options {
     /// Deviation from a datanode's share, in percent, above which moves by count begin.
     pub tolerance_percent: u32,
     /// Whether an operator requested the plan. Such a plan also moves pinned regions, and trusts that datanodes
-    /// which name no storage share one.
+    /// whose storage id is empty share one.
     pub is_requested: bool,
     /// The unfinished work of the previous plan.
     pub progress: Progress,
@@ -93,7 +93,7 @@ pub fn plan(fleet: &Fleet<'_>, options: &Options) -> Plan {
     let mut layout = Layout::new(fleet, options);
     for (storage, pool) in &pools {
         layout.start_pool();
-        // Datanodes that name no storage may have local disks, where a move would lose the data.
+        // An empty id means that the storage is unknown. The leader passes one only for a datanode without a record.
         let is_shared = !storage.is_empty() || options.is_requested;
         if options.by_count && is_shared {
             constraints::plan(&mut layout, pool);

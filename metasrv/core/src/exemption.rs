@@ -4,7 +4,7 @@
 //!
 //! | datanode that does not fence | decision |
 //! | --- | --- |
-//! | it names no storage, and so could receive any region | rejected |
+//! | it reports no storage id | rejected |
 //! | its storage is exempt | admitted |
 //! | its storage is in use, so a datanode may be writing past its lease | rejected |
 //! | otherwise | admitted once the exemption is stored |

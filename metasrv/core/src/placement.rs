@@ -10,9 +10,8 @@
 //! afterwards. A group still gets into every zone and onto every host first, but beyond that the even share wins
 //! over an even spread.
 //!
-//! A region goes only to a node that declares the region's storage. If no such node is eligible, a node that
-//! declares no storage may be chosen, because programs built on older versions declare none. A node that
-//! declares another storage is never chosen.
+//! A region with data goes only to a node that has the region's storage. The caller gives an id to the storage of a
+//! node that [reports none](crate::unnamed_storage).
 //!
 //! A node that lists keyspaces receives only regions of those keyspaces, and plain regions of a group with
 //! one of those names.
@@ -25,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 #[doc(hidden)]
 pub use balance::{Limits, Move, rebalance};
-pub use explain::{Explanation, Outcome, Rule, describe_exclusions, explain};
+pub use explain::{Explanation, Outcome, Rule, describe_exclusions, explain, may_share_storage};
 
 use crate::detector::Health;
 use crate::guard;
@@ -61,7 +60,7 @@ pub struct Candidate {
     pub is_restarting: bool,
     /// Whether the node fails to open the regions assigned to it.
     pub fails_to_open: bool,
-    /// Id of the storage that holds the node's regions. Empty if the node declares none.
+    /// Id of the storage that holds the node's regions. Empty if no process of the node is recorded.
     pub storage: String,
     /// Whether the node checks the key of each write, which regions of keyspaces require.
     pub takes_ranges: bool,
@@ -278,23 +277,11 @@ impl Candidate {
         }
     }
 
-    /// Like [`Candidate::exclusion`], but also requires the storage id that [`suitable`] returned for the
-    /// region.
-    pub fn exclusion_from(&self, except: Option<NodeId>, suitable: Option<&str>) -> Option<Exclusion> {
-        let suits =
-            holds(guard::Rule::MovesWithItsData, suitable.is_none_or(|storage| storage == self.storage));
-        self.exclusion(except).or((!suits).then_some(Exclusion::OtherStorage))
-    }
-
-    /// Like [`Candidate::exclusion_from`], but also checks the region's keyspace, key range and zone
-    /// requirements.
-    pub fn exclusion_for(
-        &self,
-        except: Option<NodeId>,
-        suitable: Option<&str>,
-        needs: Needs<'_>,
-    ) -> Option<Exclusion> {
-        self.exclusion_from(except, suitable)
+    /// Like [`Candidate::exclusion`], but also checks the region's storage, keyspace, key range and zones.
+    pub fn exclusion_for(&self, except: Option<NodeId>, needs: Needs<'_>) -> Option<Exclusion> {
+        let has_data = needs.storage.is_empty() || needs.storage == self.storage;
+        self.exclusion(except)
+            .or((!holds(guard::Rule::MovesWithItsData, has_data)).then_some(Exclusion::OtherStorage))
             .or((!serves(&self.keyspaces, needs.group)).then_some(Exclusion::OtherKeyspace))
             .or((needs.range && !self.takes_ranges).then_some(Exclusion::TakesNoRanges))
             .or((!is_allowed(needs.zones, &self.zone)).then_some(Exclusion::OtherZone))
@@ -395,19 +382,6 @@ pub fn serves(keyspaces: &[String], group: &str) -> bool {
     keyspaces.is_empty() || (!group.is_empty() && keyspaces.iter().any(|served| served == group))
 }
 
-/// Returns the storage id that a node must declare to receive a region whose data is in `storage`.
-///
-/// The result is `storage` if a candidate declares it that is eligible, or only unfit or full. Otherwise it is
-/// the empty id. `None` allows any storage, because the location of the data is unknown.
-pub fn suitable<'a>(candidates: &[Candidate], except: Option<NodeId>, storage: &'a str) -> Option<&'a str> {
-    let has_it = |it: &Candidate| it.storage == storage && it.state_exclusion(except).is_none();
-    match storage {
-        "" => None,
-        _ if candidates.iter().any(has_it) => Some(storage),
-        _ => Some(""),
-    }
-}
-
 /// Region counts of one group by zone, host and node. Excluded nodes count too, because their regions share
 /// the same faults.
 #[derive(Default)]
@@ -495,15 +469,6 @@ impl<'a> Placer<'a> {
             self.best = best;
             return chosen;
         }
-        self.place_in_storage(storage, except).or_else(|| {
-            // Fall back to nodes that declare no storage, unless one with the data is only unfit or full.
-            let is_held_back = |it: &Candidate| it.storage == storage && serves(&it.keyspaces, "");
-            let mut able = self.candidates.iter().filter(|it| it.state_exclusion(except).is_none());
-            if able.any(is_held_back) { None } else { self.place_in_storage("", except) }
-        })
-    }
-
-    fn place_in_storage(&mut self, storage: &str, except: Option<NodeId>) -> Option<NodeId> {
         let known = self.best_by_storage.remove(storage);
         let mut best = known.unwrap_or_else(|| self.ranked(|candidate| candidate.storage == storage));
         let chosen = self.place_on(&mut best, except);
@@ -553,11 +518,10 @@ impl<'a> Placer<'a> {
         needs: Needs<'_>,
         is_wanted: impl Fn(&Candidate) -> bool,
     ) -> Option<NodeId> {
-        let suitable = suitable(self.candidates, except, needs.storage);
         let eligible = self.placed.iter().copied().enumerate().filter(|(index, placed)| {
             let candidate = &self.candidates[*index];
             is_wanted(candidate)
-                && candidate.exclusion_for(except, suitable, needs).is_none()
+                && candidate.exclusion_for(except, needs).is_none()
                 && candidate.has_room(*placed)
         });
         let (score, index) = scores(self.candidates, eligible, group).into_iter().min()?;

@@ -1,4 +1,4 @@
-//! A *pool* is the datanodes of one cluster and storage. Those that name no storage form one pool.
+//! A *pool* is the datanodes of one cluster and storage.
 //!
 //! A region never leaves its pool, so each pool has its own [`FailoverBrake`]. The brake waits for silent datanodes to
 //! return. It therefore does not count those that are not expected back:

@@ -19,6 +19,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, Ordering};
 
 use metasrv_core::exemption;
+use metasrv_core::guard::Safeguard;
+use metasrv_core::time::BootTime;
 use metasrv_proto::admin::FencingRecord;
 use metasrv_store::schema::record::Versioned;
 use parking_lot::RwLock;
@@ -167,8 +169,17 @@ impl Fencing {
         self.changing.store(false, Ordering::Release);
     }
 
+    /// Returns whether a node gets only the leases that are still valid, because another process may hold its keys under
+    /// routes that the store has lost.
+    pub(crate) fn is_on_hold(&self, node: &Node, now: BootTime) -> bool {
+        let fences = || self.is_storage_fenced(node) || node.process.declares_fencing();
+        self.term.leadership.hold().holds(node.storage.id(), now)
+            && !fences()
+            && Safeguard::LostTermsHoldGrants.is_enabled()
+    }
+
     /// Returns whether the node's storage rejects its writes as soon as another process opens the region.
-    pub(crate) fn is_storage_fenced(&self, node: &Node) -> bool {
-        self.is_relied_on_for(node.storage.id()) && !node.storage.id().is_empty()
+    pub fn is_storage_fenced(&self, node: &Node) -> bool {
+        self.is_relied_on_for(node.storage.id()) && !node.storage.reported_id().is_empty()
     }
 }

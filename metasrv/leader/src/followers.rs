@@ -149,9 +149,9 @@ impl Followers {
         let storage_of = |key: &NodeKey| Some((key.cluster, self.nodes.get(key)?.storage.id().clone()));
         let storages: std::collections::BTreeSet<_> = leaders.iter().filter_map(storage_of).collect();
         storages.into_iter().find_map(|(cluster, storage)| {
-            if storage.is_empty() {
+            if metasrv_core::unnamed_storage::is_private(&storage) {
                 return Some(
-                    "regions on an unnamed storage get no followers: implement RegionServer::storage"
+                    "regions on an unnamed storage get no followers: implement RegionServer::storage, or set --unnamed-storage"
                         .to_owned(),
                 );
             }

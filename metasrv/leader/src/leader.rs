@@ -47,6 +47,7 @@ pub(crate) struct Inheritance<'a> {
     pub fencing: Option<&'a Versioned<FencingRecord>>,
     pub placements: PlacementTable,
     pub counter: RegionIdCounter,
+    pub unnamed_storage: Option<String>,
     pub keyspaces: KeyspaceRecords,
     pub unreadable_records: Vec<UnreadableRecord>,
 }
@@ -74,15 +75,17 @@ pub struct Leader {
 impl Leader {
     /// Builds the parts from the bottom up, from the state that earlier terms stored.
     pub(crate) fn new(term: TermHandles, stored: Inheritance<'_>, adaptive_lease: bool) -> Leader {
-        let (nodes, lease_key) = NodeTable::new(&term, stored.nodes, stored.region_index);
+        let (nodes, lease_key) =
+            NodeTable::new(&term, stored.nodes, stored.region_index, stored.unnamed_storage);
         let nodes = Arc::new(nodes);
         let fencing = Arc::new(Fencing::new(&term, &nodes, stored.fencing));
         let followers = Arc::new(Followers::new(&term, &nodes, stored.placements));
-        let recovery = Arc::new(Recovery::new(&term, &nodes));
+        let recovery = Arc::new(Recovery::new(&term, &nodes, stored.counter.last));
         let pacing = Arc::new(Pacing::new(&term, &nodes, &fencing, adaptive_lease));
         let quarantine = Arc::new(Quarantine::new(&term, &nodes, &followers));
-        let routes = Arc::new(Routes::new(&term, &nodes, &fencing, &followers, stored.counter));
-        let keyspaces = Arc::new(Keyspaces::new(&term, &nodes, &followers, &routes, stored.keyspaces));
+        let routes = Arc::new(Routes::new(&term, &nodes, &fencing, &followers, &recovery, stored.counter));
+        let keyspaces =
+            Arc::new(Keyspaces::new(&term, &nodes, &fencing, &followers, &routes, stored.keyspaces));
         let opener = Arc::new(Opener::new(&term, &nodes, &fencing, &recovery, &quarantine));
         Leader {
             leases: Leases::new(&term, lease_key, &nodes, &fencing, &recovery, &opener),
@@ -168,6 +171,11 @@ impl Leader {
 
     /// Ends the term permanently and notifies all heartbeat streams.
     pub fn end(&self) {
+        // The lease shows that no other replica has led until now.
+        let (now, lags) = (self.term.now(), &self.term.metrics.lags);
+        let own =
+            (self.term.writer.stamp(now), Some(now).filter(|now| self.term.leadership.holds_lease(*now)));
+        lags.update(|lags| lags.stamp = lags.stamp.filter(|known| known.0.term > own.0.term).or(Some(own)));
         self.term.leadership.end(|| self.term.writer.write_behind().close());
         self.term.metrics.leader.set(0);
     }

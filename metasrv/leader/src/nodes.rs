@@ -36,6 +36,7 @@ use dashmap::{DashMap, Entry};
 use metasrv_base::clock::millis;
 use metasrv_base::conditions::Kind;
 use metasrv_core::detector::{Health, Heartbeats, SilenceClock, Stall};
+use metasrv_core::grant::Reported;
 use metasrv_core::id::{ClusterId, Epoch, Incarnation, NodeKey, RegionId, Role};
 use metasrv_core::placement::{Candidate, Group, Reach, SchedulingState};
 use metasrv_core::procedure::instruction::{NodeView, Presence};
@@ -71,6 +72,8 @@ pub struct NodeTable {
     nodes: DashMap<NodeKey, Box<Node>>,
     /// The node of each region. Lock this after a node's entry, never before.
     region_index: RwLock<RegionIndex>,
+    /// The ids of the keyspaces that get no lease yet. Lock this after a node's entry, never before.
+    held_keyspaces: RwLock<BTreeSet<u64>>,
     /// The clock that measures how long nodes have been silent. The control loop advances it.
     silence_clock: Mutex<SilenceClock>,
     /// The heartbeat interval sent to nodes, in milliseconds.
@@ -85,6 +88,8 @@ pub struct NodeTable {
     application_review: AtomicBool,
     /// Whether automatic balancing is on. The control loop owns the setting, and copies it here.
     is_balanced: AtomicBool,
+    /// The declared storage of the datanodes that report none.
+    unnamed_storage: Option<String>,
     term: TermHandles,
 }
 
@@ -95,11 +100,17 @@ impl NodeTable {
         term: &TermHandles,
         nodes: DashMap<NodeKey, Box<Node>>,
         region_index: RegionIndex,
+        unnamed_storage: Option<String>,
     ) -> (NodeTable, LeaseKey) {
+        for mut entry in nodes.iter_mut() {
+            let (key, node) = entry.pair_mut();
+            node.inherit_unnamed_storage(key, unnamed_storage.as_deref());
+        }
         let timing = term.leadership.timing();
         let table = NodeTable {
             nodes,
             region_index: RwLock::new(region_index),
+            held_keyspaces: RwLock::default(),
             silence_clock: Mutex::new(SilenceClock::new(timing.region_lease, MAX_TICK_GAP, term.clock.now())),
             interval_ms: AtomicU64::new(millis(timing.heartbeat_interval)),
             lease_queued_at: Mutex::default(),
@@ -107,9 +118,18 @@ impl NodeTable {
             health_review: AtomicBool::new(false),
             application_review: AtomicBool::new(false),
             is_balanced: AtomicBool::new(false),
+            unnamed_storage,
             term: term.clone(),
         };
         (table, LeaseKey::new())
+    }
+
+    /// Returns the storage id that a datanode has if it reports `reported`.
+    pub(crate) fn storage_id(&self, node: &NodeKey, reported: &str) -> Arc<str> {
+        match reported {
+            "" => metasrv_core::unnamed_storage::id(node, self.unnamed_storage.as_deref()).into(),
+            reported => reported.into(),
+        }
     }
 
     /// Returns a node for reading.
@@ -274,8 +294,31 @@ impl NodeTable {
 
     /// Adds or replaces a route in `entry`, the locked entry of `node`.
     pub(crate) fn insert_route(&self, node: &NodeKey, entry: &mut Node, id: RegionId, route: Region) {
+        let is_held = route.range().is_some_and(|it| self.held_keyspaces.read().contains(&it.keyspace_id()));
         entry.regions.insert(id, route);
+        if is_held {
+            entry.regions.hold(id);
+        }
         self.region_index.write().insert(id, *node);
+    }
+
+    /// Withholds the present and future regions of a keyspace, on whichever node they are.
+    pub(crate) fn hold_keyspace(&self, keyspace: u64) {
+        self.held_keyspaces.write().insert(keyspace);
+        let belongs = |route: &Region| route.range().is_some_and(|it| it.keyspace_id() == keyspace);
+        for mut entry in self.iter_mut() {
+            let regions = entry.regions.iter().filter(|(_, route)| belongs(route));
+            let regions: Vec<RegionId> = regions.map(|(id, _)| *id).collect();
+            regions.into_iter().for_each(|region| entry.regions.hold(region));
+        }
+    }
+
+    /// Ends the hold of a keyspace. Returns the regions that each node may open now.
+    pub(crate) fn release_keyspace(&self, keyspace: u64) -> Vec<(NodeKey, Vec<Reported>)> {
+        if !self.held_keyspaces.write().remove(&keyspace) {
+            return Vec::new();
+        }
+        self.iter_mut().map(|mut entry| (*entry.key(), entry.regions.end_holds(keyspace))).collect()
     }
 
     /// Removes a route from `entry`, the locked entry of `node`. The region may be on its next node already.
@@ -325,6 +368,15 @@ impl NodeTable {
             report: entry.regions.watched().get(&region).copied().flatten(),
             stream: None,
         }
+    }
+
+    /// Returns whether a region is routed to `from`, and has data in another storage than that of `to`.
+    pub fn is_out_of_reach(&self, region: RegionId, from: &NodeKey, to: &NodeKey) -> bool {
+        let Some(storage) = self.nodes.get(to).map(|entry| Arc::clone(entry.storage.id())) else {
+            return false;
+        };
+        let source = self.nodes.get(from).filter(|entry| entry.regions.get(&region).is_some());
+        source.is_some_and(|entry| !["", &*storage].contains(&entry.storage_of(region)))
     }
 
     /// Returns whether the registrar is recording a process of the node or raising its epochs.

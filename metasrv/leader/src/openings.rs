@@ -106,7 +106,12 @@ impl Opener {
                 self.recovery.record_behind(region, outcome.error.chars().take(MAX_ERROR_BYTES).collect());
             }
         }
-        self.recovery.report_ahead(node, &mut entry, ahead);
+        // The application of a sidecar keeps epochs by key, so it also has those of a dropped keyspace.
+        if entry.is_sidecar(node) {
+            self.recovery.raise_above(node, &mut entry, ahead);
+        } else {
+            self.recovery.report_ahead(node, &mut entry, ahead);
+        }
         drop(entry);
         self.nodes.mark_unserved(node);
     }

@@ -186,7 +186,8 @@ impl Registrar {
     ) -> Result<PendingProcess, CommitError> {
         let raises = self.raises_for_successor(&recording.node);
         let why = "the datanode restarted";
-        self.raise_epochs(&recording.node, &raises, Some(&recording.record.storage), why).await?;
+        let storage = self.nodes.storage_id(&recording.node, &recording.record.storage);
+        self.raise_epochs(&recording.node, &raises, Some(&storage), why).await?;
         Ok(recording)
     }
 
@@ -268,7 +269,7 @@ impl Registrar {
                 }
             });
             self.term.found().clear(Kind::StartFailed, &node.to_string());
-            entry.admit(&record, revision, self.term.now());
+            entry.admit(&record, self.nodes.storage_id(&node, &record.storage), revision, self.term.now());
             self.storages.update(&node, &entry);
             let without_data = entry.regions.without_data().len();
             drop(entry);

@@ -6,6 +6,7 @@
 
 mod begin;
 mod candidate;
+mod doubt;
 mod initial_fencing;
 mod load;
 mod unreadable_records;
@@ -16,10 +17,11 @@ use metasrv_base::peer::PeerConnector;
 use metasrv_core::id::{Fence, NodeId, NodeKey, Term};
 use metasrv_core::lease::LeadershipLease;
 use metasrv_core::procedure::instruction::RegionLeader;
+use metasrv_core::stamp::Stamp;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::ProcedureRecord;
 use metasrv_store::schema::procedure_record::StoredProcedure;
-use metasrv_store::schema::record::Versioned;
+use metasrv_store::schema::record::{self, Versioned};
 use metasrv_store::store::fenced::FencedStore;
 use metasrv_store::store::write_behind::WriteBehind;
 use tokio::sync::mpsc;
@@ -68,6 +70,8 @@ pub async fn take_over(
         Arc::clone(&candidate.clock),
     );
     let mut begun = begin::begin(&candidate, &fence, &fenced, snapshot).await?;
+    let fenced =
+        fenced.with_last_change(candidate.keys.last_change(), record::encode(&begun.doubt.last_change));
     let inheritance = load(&candidate, &fence, begun.revision, begun.prefetched.take()).await?;
     Ok(PreparedTerm { candidate, fence, lease, fenced, begun, state: inheritance })
 }
@@ -106,14 +110,7 @@ impl PreparedTerm {
             fenced,
             begun:
                 TermStart {
-                    own,
-                    installation,
-                    balances_by_default,
-                    wait,
-                    unrecorded_wait,
-                    follows_raise,
-                    predecessor,
-                    ..
+                    own, installation, balances_by_default, wait, doubt, follows_raise, predecessor, ..
                 },
             state: LoadedState { sequence, nodes, region_index, lease_revisions, pending_work: mut agenda },
         } = self;
@@ -134,7 +131,10 @@ impl PreparedTerm {
         candidate.metrics.leader.set(1);
         candidate.metrics.term.set(i64::try_from(term.0).unwrap_or(i64::MAX));
         let (control, requests_to_loop) = LoopHandle::new();
-        let old_leases = OldLeasesExpiredAt::new(read_back, wait, unrecorded_wait);
+        let (heard, stamp) =
+            (doubt.stamp, Stamp { term, began_at_ms: own.record.began_at_ms, ..Stamp::default() });
+        let hold = doubt.into_hold(&stamp, &nodes, &candidate.timing, read_back);
+        let old_leases = (OldLeasesExpiredAt::new(read_back, wait), hold);
         let leadership = Arc::new(Leadership::new(
             (term, installation),
             candidate.timing,
@@ -159,6 +159,7 @@ impl PreparedTerm {
             fencing: agenda.fencing.as_ref(),
             placements: std::mem::take(&mut agenda.placements),
             counter: sequence,
+            unnamed_storage: candidate.unnamed_storage,
             keyspaces: std::mem::take(&mut agenda.keyspaces),
             unreadable_records: std::mem::take(&mut agenda.unreadable_records),
         };
@@ -167,6 +168,7 @@ impl PreparedTerm {
             stored,
             candidate.adaptive_lease,
         ));
+        heard.iter().for_each(|stamp| leader.leases().judge_stamp("this replica", stamp));
         // This must precede the first grant, so that leases which an earlier term was revoking are not
         // renewed.
         apply_inherited_procedures(&agenda.procedures, &leader);
@@ -184,13 +186,16 @@ impl PreparedTerm {
              expired"
         );
         tasks.spawn(writing);
-        let recording = Arc::clone(&leader);
+        let [recording, registering, holding] = [(); 3].map(|()| Arc::clone(&leader));
+        let mailbox = Arc::clone(&candidate.mailbox);
         tasks.spawn(async move { recording.writer().record_lease_lengths().await });
-        let registering = Arc::clone(&leader);
         tasks.spawn(async move { registering.registrar().run(requests).await });
+        tasks.spawn(async move { holding.leases().run_hold(&mailbox).await });
         let (settling, publishing) = (Arc::clone(&leader), Arc::clone(&leader));
         let finishing = Arc::clone(&leader);
         tasks.spawn(async move { finishing.keyspaces().clean_up_keyspaces().await });
+        let (watching, mailbox) = (Arc::clone(&leader), Arc::clone(&candidate.mailbox));
+        tasks.spawn(async move { watching.keyspaces().watch_drops(watching.opener(), &mailbox).await });
         tasks.spawn(async move { settling.settle_earlier_terms(read_back).await });
         tasks.spawn(async move { publishing.writer().publish_term(candidate.record).await });
         StartedLeader {

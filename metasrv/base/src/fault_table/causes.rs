@@ -132,6 +132,10 @@ causes! {
         /// No running datanode has the regions' storage.
         StorageGone: "{repair}, or start another datanode{where}. If the storage is lost, restore it \
             (docs/operate/backup.md#restore-the-bucket), or give up its data (docs/runbook.md#give-up-data).";
+        /// Another datanode may have the regions' storage, but one of the two has reported no storage id.
+        NotShared: "{repair}. If the datanodes share their data, declare that with --unnamed-storage on the replicas, or name \
+            the storage (docs/build/custom-datanode.md#name-the-storage). If the data is lost, give it up \
+            (docs/runbook.md#give-up-data).";
         /// A datanode runs on a copy of a storage, and none on the original.
         OnlyCopy: "{repair}, or start another datanode{where}. If the copy replaces that storage, adopt the copy \
             without the writes that it lacks (docs/runbook.md#give-up-data). The command shows its plan, and asks first.",
@@ -251,8 +255,12 @@ causes! {
         /// The leader is so far behind that leases may expire.
         LeaderOverloaded: Kind::LeaderOverloaded.remedy();
     }
+    DropPending in "regions", Effects::NONE => {
+        /// A new keyspace gets no lease until the holders of a dropped keyspace with its name have stopped, or their leases have expired.
+        DropPending: "Run `metactl wait --for healthy --timeout 60s`. The keyspace opens without a command.";
+    }
     UnrecordedLeases in "regions", Effects::NONE => {
-        /// The metadata was restored or recovered, and the leader grants nothing until all earlier leases have expired.
+        /// The metadata was restored, or all replicas have restarted and datanodes are missing. The leader waits for earlier leases.
         UnrecordedLeases: "Run `metactl wait --for healthy --timeout 60s`. Writes resume without a command.";
     }
 }

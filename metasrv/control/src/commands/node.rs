@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use metasrv_base::format::format_count;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey};
-use metasrv_core::placement::{Candidate, Needs, suitable};
+use metasrv_core::placement::{Candidate, Needs};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{
     AnnounceRestartRequest, AnnounceRestartResponse, CordonNodeRequest, CordonNodeResponse,
@@ -246,9 +246,8 @@ fn check_has_target(cx: &Context, node: NodeKey, now: BootTime) -> Result<(), Co
         entry.regions.values().map(|region| region.group().map_or("", |group| &**group)).collect();
     // Assume that the regions are in the datanode's own storage.
     let needs = |group| Needs::new(entry.storage.id(), group, false, &[]);
-    let suitable = suitable(&candidates, Some(node.id), entry.storage.id());
     let takes = |candidate: &Candidate| {
-        groups.iter().any(|group| candidate.exclusion_for(Some(node.id), suitable, needs(group)).is_none())
+        groups.iter().any(|group| candidate.exclusion_for(Some(node.id), needs(group)).is_none())
     };
     if let Some(group) = groups.first().filter(|_| !candidates.iter().any(takes)) {
         let reason = no_candidate_reason(&candidates, node.cluster, Some(node.id), needs(group));

@@ -102,6 +102,8 @@ thread_local! {
     static REFUSING: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
     /// Ids of the datanodes whose ports refuse connections.
     static REFUSING_NODES: std::cell::RefCell<Vec<u64>> = const { std::cell::RefCell::new(Vec::new()) };
+    /// The setting `unnamed-storage` of the next leader.
+    static UNNAMED_STORAGE: std::cell::Cell<Option<&'static str>> = const { std::cell::Cell::new(Some("unnamed")) };
     /// The mailbox of the latest leader.
     static MAILBOX: std::cell::Cell<Option<Arc<HeartbeatMailbox>>> = const { std::cell::Cell::new(None) };
 }
@@ -137,6 +139,7 @@ async fn win_election(
         mailbox: Arc::new(HeartbeatMailbox::new(pushers.clone())),
         peers: PeerConnector::new(Dialer::over(Arc::new(SilentNetwork))),
         store: seen,
+        unnamed_storage: UNNAMED_STORAGE.get().map(str::to_owned),
         ..candidate(store)
     };
     MAILBOX.set(Some(Arc::clone(&candidate.mailbox)));

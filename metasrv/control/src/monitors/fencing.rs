@@ -245,7 +245,7 @@ fn lease_bound(leader: &Leader, node: &Node) -> Option<&'static str> {
 }
 
 fn is_exempt(leader: &Leader, node: &Node) -> bool {
-    leader.fencing().is_exempt(node.storage.id())
+    leader.fencing().is_exempt(node.storage.reported_id())
 }
 
 /// Lists the datanodes that have not yet reported that they write past their leases.
@@ -262,7 +262,7 @@ fn unconfirmed_nodes(leader: &Leader, connected: &Pushers) -> Vec<String> {
 /// have regions and are disconnected. A disconnected datanode without regions is checked when it connects.
 fn unfenced_nodes(leader: &Leader, connected: &Pushers, plan: &FencingPlan) -> Vec<String> {
     list_nodes(leader, |key, node| match connected.is_connected(key) {
-        _ if plan.exempts(node.storage.id()) => None,
+        _ if plan.exempts(node.storage.reported_id()) => None,
         false if node.regions.is_empty() => None,
         false => Some("has regions but is not connected"),
         true if node.process.abilities().fences => None,

@@ -17,7 +17,7 @@ use metasrv_base::conditions::Kind;
 use metasrv_base::format::{format_count, format_list, format_named};
 use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId};
 use metasrv_core::impairment::Fitness;
-use metasrv_core::placement::{Candidate, Needs, Reach, is_allowed, suitable};
+use metasrv_core::placement::{Candidate, Needs, Reach, is_allowed};
 use metasrv_core::time::BootTime;
 
 use crate::context::Context;
@@ -164,24 +164,19 @@ impl Room {
     /// The places on a datanode without a limit.
     const UNLIMITED: u64 = 1 << 32;
 
-    fn find(candidates: &[Candidate], except: Option<NodeId>, needs: Needs<'_>) -> Room {
-        let suitable = suitable(candidates, except, needs.storage);
+    fn find(candidates: &[Candidate], needs: Needs<'_>) -> Room {
         let free = |it: &Candidate| match it.max_regions {
             0 => Room::UNLIMITED,
             limit => limit.saturating_sub(it.regions.saturating_add(it.incoming)) as u64,
         };
-        let able = candidates.iter().filter(|it| it.exclusion_for(except, suitable, needs).is_none());
+        let able = candidates.iter().filter(|it| it.exclusion_for(None, needs).is_none());
         let by_node: BTreeMap<NodeId, u64> = able.map(|it| (it.node, free(it))).collect();
         Room { total: by_node.values().sum(), by_node }
     }
 
     /// Returns the free places on the datanodes other than `holder`.
-    fn without(&self, candidates: &[Candidate], holder: NodeId, needs: Needs<'_>) -> usize {
-        let places = match self.by_node.get(&holder) {
-            // Without the only datanode of a storage, those that name no storage become eligible.
-            Some(_) if self.by_node.len() == 1 => Room::find(candidates, Some(holder), needs).total,
-            own => self.total - own.copied().unwrap_or(0),
-        };
+    fn without(&self, holder: NodeId) -> usize {
+        let places = self.total - self.by_node.get(&holder).copied().unwrap_or(0);
         usize::try_from(places).unwrap_or(usize::MAX)
     }
 }
@@ -227,8 +222,8 @@ fn run_audit(
                 );
                 let tally = tallies.entry(class.keyspace).or_default();
                 let key = (Arc::clone(&class.storage), class.group.clone(), needs.range, zones);
-                let room = rooms.entry(key).or_insert_with(|| Room::find(candidates, None, needs));
-                let places = room.without(candidates, holder.node, needs);
+                let room = rooms.entry(key).or_insert_with(|| Room::find(candidates, needs));
+                let places = room.without(holder.node);
                 let needed =
                     needed.entry((Arc::clone(&class.storage), class.group.clone(), zones)).or_default();
                 *needed += regions.count;

@@ -19,7 +19,7 @@ pub use targets::TargetChooser;
 
 use metasrv_core::id::{NodeId, NodeKey, RegionId};
 use metasrv_core::procedure::instruction::{
-    HeldAs, NodeView, OpenRegion, RegionLeader, Reply as InstructionAnswer,
+    HeldAs, NodeView, OpenRegion, Presence, RegionLeader, Reply as InstructionAnswer,
 };
 use metasrv_core::procedure::migrate::{
     Attempt, CannotCancel, End, Migrating, Migration, MigrationTimeouts, Next, Observed, RollbackReason,
@@ -452,10 +452,15 @@ impl MigrationRun {
             let stream = process.and_then(|process| pushers.stream_id(node, process));
             NodeView { stream, ..known }
         };
+        let mut target = view(&to);
+        // The target may have been chosen before the region's first write, or by a leader with other settings.
+        if leader.nodes().is_out_of_reach(this.region, &from, &to) {
+            target.presence = Presence::Lost;
+        }
         Observed {
             route: self.route(leader),
             from: view(&from),
-            to: view(&to),
+            to: target,
             replies: self.replies.clone(),
             free_at,
             has_room_for_gap,

@@ -54,8 +54,7 @@ struct Levels<'a> {
 
 /// Plans the moves by load between the datanodes in `pool`.
 ///
-/// `is_shared` is false if the datanodes name no storage. Then only real load moves a region, as in versions
-/// before the planner: `--auto on` has always meant that the operator vouches for those moves.
+/// `is_shared` is false if the datanodes' storage is unknown. Then only real load moves a region.
 pub(super) fn plan(layout: &mut Layout<'_>, pool: &[usize], is_shared: bool) {
     let is_member = |index: &usize| layout.nodes[*index].receives() || layout.nodes[*index].total > 0;
     let members: Vec<usize> = pool.iter().copied().filter(is_member).collect();

@@ -232,10 +232,8 @@ pub(super) enum KnownUnserved {
 
 /// Returns the reason that placement found no target node for a region.
 fn no_target_reason<'a>(situation: &Situation<'_>, from: NodeId, storage: &'a str) -> BlockReason<'a> {
-    let may_have_it = |it: &Candidate| {
-        it.node != from && it.reach == Reach::Heard && (it.storage == storage || it.storage.is_empty())
-    };
-    if storage.is_empty() || situation.candidates.iter().any(may_have_it) {
+    let has_it = |it: &Candidate| it.node != from && it.reach == Reach::Heard && it.storage == storage;
+    if storage.is_empty() || situation.candidates.iter().any(has_it) {
         return BlockReason::NoNode;
     }
     BlockReason::NoData { storage }

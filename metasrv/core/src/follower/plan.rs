@@ -71,7 +71,7 @@ pub struct Copies<'a> {
     pub region: RegionId,
     /// The datanode in the region's route.
     pub leader: NodeId,
-    /// The region's requirements. A region on an unnamed storage gets no followers.
+    /// The region's requirements. A region whose storage is unknown gets no followers.
     pub needs: Needs<'a>,
     /// Wanted number of followers.
     pub wanted: u32,
@@ -534,7 +534,7 @@ impl<'a> Planner<'a> {
                 *presence == Presence::Present
                     && !candidate.storage.is_empty()
                     && candidate.storage == region.needs.storage
-                    && candidate.exclusion_for(None, None, region.needs).is_none()
+                    && candidate.exclusion_for(None, region.needs).is_none()
             };
             let hosts: Vec<usize> = (0..self.hosts.len()).filter(is_eligible).collect();
             let balanced = hosts.iter().filter(|index| self.hosts[**index].is_balanced);

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use super::{Candidate, Exclusion, Group, Needs, Score, scores, suitable};
+use super::{Candidate, Exclusion, Group, Needs, Score, scores};
 use crate::id::NodeId;
+use crate::unnamed_storage::is_private;
 
 /// Maximum number of datanodes that [`describe_exclusions`] names for one reason.
 const MAX_NAMED_NODES: usize = 5;
@@ -89,9 +90,8 @@ pub fn explain<'n>(
     except: Option<NodeId>,
     needs: impl Into<Needs<'n>>,
 ) -> Vec<Explanation> {
-    let needs @ Needs { storage, .. } = needs.into();
-    let suitable = suitable(candidates, except, storage);
-    let is_eligible = |index: &usize| candidates[*index].exclusion_for(except, suitable, needs).is_none();
+    let needs = needs.into();
+    let is_eligible = |index: &usize| candidates[*index].exclusion_for(except, needs).is_none();
     let eligible = (0..candidates.len()).filter(is_eligible).map(|index| (index, 0));
     let mut scores: Vec<Score> =
         scores(candidates, eligible, group).into_iter().map(|(score, _)| score).collect();
@@ -107,7 +107,7 @@ pub fn explain<'n>(
     let mut excluded: Vec<Explanation> = candidates
         .iter()
         .filter_map(|candidate| {
-            let by = candidate.exclusion_for(except, suitable, needs)?;
+            let by = candidate.exclusion_for(except, needs)?;
             Some(Explanation { node: candidate.node, outcome: Outcome::Excluded { by } })
         })
         .collect();
@@ -122,11 +122,10 @@ pub fn describe_exclusions<'n>(
     except: Option<NodeId>,
     needs: impl Into<Needs<'n>>,
 ) -> String {
-    let needs @ Needs { storage, .. } = needs.into();
-    let suitable = suitable(candidates, except, storage);
+    let needs = needs.into();
     let mut groups: BTreeMap<Option<Exclusion>, Vec<NodeId>> = BTreeMap::new();
     for candidate in candidates.iter().filter(|candidate| except != Some(candidate.node)) {
-        groups.entry(candidate.exclusion_for(except, suitable, needs)).or_default().push(candidate.node);
+        groups.entry(candidate.exclusion_for(except, needs)).or_default().push(candidate.node);
     }
     if groups.is_empty() {
         return format!("the cluster has no {}datanode", if except.is_some() { "other " } else { "" });
@@ -144,7 +143,24 @@ pub fn describe_exclusions<'n>(
             false => format!("datanodes {} and {last} {several} {state}", named.join(", ")),
         }
     };
-    groups.into_iter().map(describe).collect::<Vec<_>>().join("; ")
+    let mut text = groups.into_iter().map(describe).collect::<Vec<_>>().join("; ");
+    if may_share_storage(candidates, except, needs) {
+        text.push_str(
+            " (a datanode that reports no storage id shares none, unless the replicas have --unnamed-storage)",
+        );
+    }
+    text
+}
+
+/// Returns whether a node is excluded only for its storage, while either it or the region has a private storage. The two
+/// may then be the same storage.
+pub fn may_share_storage(candidates: &[Candidate], except: Option<NodeId>, needs: Needs<'_>) -> bool {
+    candidates.iter().any(|it| {
+        it.storage != needs.storage
+            && !needs.storage.is_empty()
+            && (is_private(needs.storage) || is_private(&it.storage))
+            && it.exclusion_for(except, Needs { storage: "", ..needs }).is_none()
+    })
 }
 
 impl Exclusion {

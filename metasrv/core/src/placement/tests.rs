@@ -249,7 +249,7 @@ fn with_storage(node: u64, regions: usize, storage: &str) -> Candidate {
 }
 
 /// Checks that a region, with or without a group, goes to a node on its storage even if that node is the
-/// fullest. If that node is ruled out, only a node that declares no storage is eligible.
+/// fullest. If that node is ruled out, no other is eligible.
 #[test]
 fn a_region_goes_where_its_storage_is() {
     let fleet = [with_storage(1, 9, "s"), with_storage(2, 0, "t"), with_storage(3, 5, "")];
@@ -259,7 +259,7 @@ fn a_region_goes_where_its_storage_is() {
             true => Placer::new(&fleet).place_in_group(&mut Group::new(), except, storage),
         };
         assert_eq!(place(None, "s"), Some(NodeId(1)));
-        assert_eq!(place(Some(NodeId(1)), "s"), Some(NodeId(3)), "it cannot be told of this one");
+        assert_eq!(place(Some(NodeId(1)), "s"), None);
         assert_eq!(Placer::new(&fleet[1..2]).place(None, "s"), None);
         assert_eq!(place(None, ""), Some(NodeId(2)), "nobody knows where its data is, or it has none");
     }

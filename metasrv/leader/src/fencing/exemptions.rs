@@ -71,7 +71,12 @@ impl Fencing {
         };
         for node in self.nodes.datanodes() {
             let (fences, elsewhere) = (node.process.abilities().fences, node.regions.without_data());
-            add(node.storage.id(), node.liveness.has_stream(), fences, node.regions.len() > elsewhere.len());
+            add(
+                node.storage.reported_id(),
+                node.liveness.has_stream(),
+                fences,
+                node.regions.len() > elsewhere.len(),
+            );
             elsewhere.iter().for_each(|region| add(node.storage_of(*region), false, false, true));
         }
         storages

@@ -12,6 +12,7 @@ use metasrv_core::quarantine::Victim;
 use metasrv_core::region_map::RegionMap;
 use metasrv_core::served::{self, Served};
 use metasrv_core::time::BootTime;
+use metasrv_core::unnamed_storage;
 use metasrv_proto::admin::{NodeLeaseRecord, NodeRecord};
 use metasrv_store::schema::region::Region;
 
@@ -113,7 +114,7 @@ impl Node {
     pub fn sidecar_name(&self) -> Option<String> {
         metasrv_base::format::sidecar_name(
             self.labels.keyspaces(),
-            self.storage.id(),
+            self.storage.reported_id(),
             [self.labels.host(), self.labels.hostname(), self.labels.addr()],
         )
     }
@@ -201,8 +202,22 @@ impl Node {
         self.regions.inherit(routes, self.storage.id());
     }
 
-    /// Makes a new process the recorded one, after the store has committed its `record` at `revision`.
-    pub(crate) fn admit(&mut self, record: &NodeRecord, revision: i64, now: BootTime) {
+    /// Applies the setting `unnamed-storage` to the loaded record and routes. An earlier leader may have had another one.
+    pub(super) fn inherit_unnamed_storage(&mut self, key: &NodeKey, declared: Option<&str>) {
+        let is_unnamed = self.storage.id().is_empty() && self.process.current().is_some();
+        if is_unnamed {
+            self.storage.derive_id(unnamed_storage::id(key, declared).into());
+            self.regions.refresh_missing_data(self.storage.id());
+        }
+        if let Some(declared) = declared.filter(|_| !self.regions.without_data().is_empty()) {
+            self.regions.rename_private_storages(declared);
+            self.regions.refresh_missing_data(self.storage.id());
+        }
+    }
+
+    /// Makes a new process the recorded one, after the store has committed its `record` at `revision`. `storage` is the
+    /// result of [`NodeTable::storage_id`](super::NodeTable::storage_id).
+    pub(crate) fn admit(&mut self, record: &NodeRecord, storage: Arc<str>, revision: i64, now: BootTime) {
         let process = Incarnation { epoch: record.node_epoch, nonce: record.incarnation_nonce };
         let is_first = self.process.current().is_none();
         self.history.record_process(is_first, !is_first && !self.process.is_leaving(), now);
@@ -212,6 +227,9 @@ impl Node {
         self.health.record_restart();
         self.regions.record_restart();
         self.storage.load(record);
+        if record.storage.is_empty() {
+            self.storage.derive_id(storage);
+        }
         self.regions.refresh_missing_data(self.storage.id());
     }
 

@@ -46,6 +46,8 @@ pub struct StorageInfo {
     pub location: String,
     /// Id of the storage that this one was copied from. Empty if it is no copy.
     pub copy_of: String,
+    /// Whether the process has reported no storage id, so that the leader has derived one.
+    is_unnamed: bool,
     /// Whether the storage is a bucket.
     pub is_bucket: bool,
     /// Whether the node's process supports the `UseCatalog` instruction.
@@ -73,6 +75,7 @@ impl Empty for StorageInfo {
     const EMPTY: &'static StorageInfo = &StorageInfo {
         location: String::new(),
         copy_of: String::new(),
+        is_unnamed: false,
         is_bucket: false,
         has_catalog: false,
         former: None,
@@ -84,10 +87,15 @@ impl Empty for StorageInfo {
 
 impl Storage {
     readers! {
-        /// The id of the storage. Empty if not reported.
+        /// The id of the storage, which is derived if the process reports none. Empty if no process is recorded.
         id: &Arc<str>,
         /// The rest of its description.
         info: &StorageInfo,
+    }
+
+    /// Returns the id of the storage, or an empty one if the process has reported none.
+    pub fn reported_id(&self) -> &str {
+        if self.info.is_unnamed { "" } else { &self.id }
     }
 
     /// Returns the storage instance of the recorded process. Empty if there is none or it is unknown.
@@ -111,14 +119,15 @@ impl Storage {
         match &info.former {
             Some(former) if former.id == id => None,
             Some(former) if *self.id == *id || info.is_changed => Some(former.clone()),
-            _ if self.id.is_empty() || id.is_empty() || *self.id == *id => None,
+            _ if self.reported_id().is_empty() || id.is_empty() || *self.id == *id => None,
             _ => Some(FormerStorage { id: self.id.to_string(), location: info.location.clone() }),
         }
     }
 
     /// Returns `record` with the description of this storage.
     pub(crate) fn add_to(&self, mut record: NodeRecord) -> NodeRecord {
-        (record.storage, record.storage_instance) = (self.id.to_string(), self.instance().to_owned());
+        (record.storage, record.storage_instance) =
+            (self.reported_id().to_owned(), self.instance().to_owned());
         record.storage_location.clone_from(&self.info.location);
         if let Some(former) = self.info.former.clone() {
             (record.former_storage, record.former_location) = (former.id, former.location);
@@ -141,8 +150,16 @@ impl Storage {
         }
     }
 
+    /// Gives an id to the storage of a process that has reported none.
+    pub(super) fn derive_id(&mut self, id: Arc<str>) {
+        (self.id, self.info.is_unnamed) = (id, true);
+    }
+
     pub(super) fn rename(&mut self, id: Arc<str>) {
         self.id = id;
+        if self.info.is_unnamed {
+            self.info.is_unnamed = false;
+        }
     }
 
     /// Records the instance of the recorded process, and forgets that of its successor.

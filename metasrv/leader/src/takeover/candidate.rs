@@ -50,6 +50,10 @@ pub struct Candidate {
     pub installations: Arc<InstallationTracker>,
     /// Whether an installation that this replica creates starts with fencing mode on.
     pub initial_fencing: bool,
+    /// Whether the leader skips the roll call, because nobody can have rolled the store back. True only in tests.
+    pub trusts_store: bool,
+    /// Id of the storage that all datanodes share which report none. `None` if each has its own.
+    pub unnamed_storage: Option<String>,
 }
 
 /// The durations of automatic balancing and sharding.
@@ -101,6 +105,8 @@ impl Candidate {
             peers: PeerConnector::offline(),
             installations: Arc::new(installations),
             initial_fencing: false,
+            trusts_store: true,
+            unnamed_storage: Some("unnamed".to_owned()),
         }
     }
 }

@@ -61,7 +61,7 @@ fn can_switch_fencing_on(leader: &ActiveLeader, pushers: &Pushers) -> bool {
     let plan = leader.fencing().plan_fencing();
     plan.has_fencing
         && leader.nodes().datanodes().all(|node| match pushers.is_connected(node.key()) {
-            _ if plan.exempts(node.storage.id()) => true,
+            _ if plan.exempts(node.storage.reported_id()) => true,
             true => node.process.abilities().fences,
             false => node.regions.is_empty(),
         })

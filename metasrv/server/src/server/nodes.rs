@@ -129,7 +129,7 @@ fn describe_nodes(
                 restarting_ms: duty
                     .and_then(|duty| duty.restarting_until)
                     .map_or(0, |until| millis_until(until, now)),
-                storage: entry.storage.id().to_string(),
+                storage: entry.storage.reported_id().to_owned(),
                 rcus_per_second,
                 wcus_per_second,
                 approximate_bytes,

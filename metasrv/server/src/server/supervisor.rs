@@ -124,7 +124,7 @@ fn crashed_keyspace(leader: &ActiveLeader, node: &NodeKey, crash: &CertifyCrashR
     let known = leader
         .nodes()
         .get(node)
-        .map(|it| (it.storage.id().to_string(), it.process.is_leaving() || it.is_dead()));
+        .map(|it| (it.storage.reported_id().to_owned(), it.process.is_leaving() || it.is_dead()));
     let keyspace = match known {
         _ if crash.why.is_empty() && !crash.keyspace.is_empty() => return None,
         Some((storage, has_ended)) if !storage.is_empty() => (!has_ended).then_some(storage)?,

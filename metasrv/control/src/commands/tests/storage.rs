@@ -5,6 +5,7 @@ mod completion;
 mod copies;
 mod past_lease;
 mod ports;
+mod unnamed;
 
 use metasrv_base::conditions::Kind;
 use metasrv_core::grant::Reported;
@@ -143,7 +144,7 @@ async fn a_region_whose_datanode_is_not_heard_has_no_writer() {
 #[tokio::test(start_paused = true)]
 async fn the_right_disk_put_back_gives_a_node_its_regions_again() {
     let mut world = World::with_storages(&["a"], 2).await;
-    for (storage, led) in [("b", 0), ("a", 2), ("", 2), ("a", 2)] {
+    for (storage, led) in [("b", 0), ("a", 2), ("", 0), ("a", 2)] {
         world.restart(1, storage).await;
         world.advance(20, [1]).await;
         assert_eq!(world.lead_all(1).len(), led, "with storage {storage:?}");
@@ -158,15 +159,6 @@ async fn migrations_and_drains_do_not_leave_the_storage() {
     let request = DrainNodeRequest { node_id: 2, reason: "x".to_owned(), ..Default::default() };
     let drained = world.leader.control().send(request).await;
     assert_refused(drained.map(drop), "datanodes 1 and 3 do not have the region's data");
-}
-
-/// Checks that an operator can migrate a region to an older datanode that reports no storage, so that an
-/// upgrade does not block migrations.
-#[tokio::test(start_paused = true)]
-async fn a_node_that_names_no_storage_gets_what_an_operator_gives_it() {
-    let world = World::with_storages(&["s", "s", ""], 1).await;
-    assert_eq!(world.migrate(1, Some(3)).await, Ok(3));
-    assert_eq!(world.migrate(2, None).await, Ok(1), "by itself it goes where its data certainly is");
 }
 
 #[tokio::test(start_paused = true)]

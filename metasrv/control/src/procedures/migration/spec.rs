@@ -16,7 +16,7 @@
 
 use metasrv_base::clock::wall_clock_ms;
 use metasrv_core::id::{Incarnation, NodeId, NodeKey, RegionId};
-use metasrv_core::placement::suitable;
+use metasrv_core::placement::{describe_exclusions, may_share_storage};
 use metasrv_core::procedure::migrate::{Migration, State};
 use metasrv_core::procedure::{Kind, ProcedureId};
 use metasrv_core::time::BootTime;
@@ -140,10 +140,11 @@ fn resolve_target(
         candidate.ok_or_else(|| ControlError::NotFound(cx.leader.nodes().datanode_not_found(&target)))?;
     let snapshot = RegionSnapshot::lookup(&cx.leader, from, region);
     let needs = snapshot.needs();
-    // An operator who names the target vouches for a datanode that reports no storage, as older versions do.
-    // This applies even if other datanodes report the region's storage.
-    let named = if candidate.storage.is_empty() { "" } else { needs.storage };
-    match candidate.exclusion_for(None, suitable(&candidates, Some(from.id), named), needs) {
+    match candidate.exclusion_for(None, needs) {
+        Some(_) if may_share_storage(std::slice::from_ref(candidate), None, needs) => {
+            let why = describe_exclusions(std::slice::from_ref(candidate), None, needs);
+            Err(ControlError::Refused(format!("cannot move region {region}: {why}")))
+        }
         Some(why) => Err(ControlError::Refused(format!("datanode {to} cannot take region {region}: {why}"))),
         None => Ok(to),
     }

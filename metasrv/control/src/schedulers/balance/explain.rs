@@ -7,6 +7,7 @@ use metasrv_core::balance::{Obstacle, Plan, Shortfall};
 use metasrv_core::id::NodeId;
 use metasrv_core::placement::{Candidate, Exclusion, Load, Reach};
 use metasrv_core::time::BootTime;
+use metasrv_core::unnamed_storage::is_private;
 
 use super::members::{Absence, Members};
 use super::survey::Survey;
@@ -94,16 +95,16 @@ fn explain_member(
     is_requested: bool,
     now: BootTime,
 ) -> String {
-    let named = |storage: &str| if storage.is_empty() { "unnamed".to_owned() } else { storage.to_owned() };
     let gives = members.by_node.get(&fullest.node).is_some_and(|member| member.takes_part);
     let weighed = survey.weighed_keyspaces();
-    if candidate.storage != fullest.storage {
-        let (own, other) = (named(&candidate.storage), named(&fullest.storage));
+    let (own, other) = (&candidate.storage, &fullest.storage);
+    if own != other && (is_private(own) || is_private(other)) {
+        "a datanode that reports no storage id shares none; implement RegionServer::storage, or set --unnamed-storage"
+            .to_owned()
+    } else if own != other {
         format!(
             "the datanode has another storage ({own}, not {other}), and a region never leaves its storage"
         )
-    } else if candidate.storage.is_empty() && !is_requested {
-        "the datanodes name no storage, so a move could lose data; if they share one, implement RegionServer::storage".to_owned()
     } else if let Some(absence) = members.absent.get(&fullest.node).filter(|_| !gives) {
         format!("datanode {} gives no regions, because {}", fullest.node, absence.describe(now))
     } else if plan.is_limited && is_requested {

@@ -129,7 +129,7 @@ impl<'a> Survey<'a> {
             keyspace.is_some(),
             self.classes[class].zones,
         );
-        self.candidates[node].exclusion_for(None, None, needs)
+        self.candidates[node].exclusion_for(None, needs)
     }
 
     /// Returns whether a region cannot move for a reason that may end without a change of its route.

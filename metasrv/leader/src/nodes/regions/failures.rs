@@ -8,9 +8,10 @@
 //! | --- | --- |
 //! | created in this term and never granted | none, because nothing can have been written |
 //! | its route names a storage | that storage |
-//! | any other | the storage that the node's recorded process reports, or unknown if it reports none |
+//! | any other | the storage of the node's recorded process, whose id is derived if it reports none |
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_base::format::format_count;
@@ -18,8 +19,9 @@ use metasrv_core::failover::{Tenure, Unserved};
 use metasrv_core::guard::Safeguard;
 use metasrv_core::id::{Epoch, Incarnation, RegionId};
 use metasrv_core::time::BootTime;
+use metasrv_core::unnamed_storage::is_private;
 use metasrv_proto::admin::QuarantinedRegion;
-use metasrv_store::schema::region::Region;
+use metasrv_store::schema::region::{Region, SharedAttributes};
 
 use super::Regions;
 
@@ -144,16 +146,30 @@ impl Regions {
         all.filter(|region| self.unserved_reason(*region).is_some())
     }
 
+    /// Makes the routes whose data is in a private storage name the storage `declared` instead.
+    pub(in crate::nodes) fn rename_private_storages(&mut self, declared: &str) {
+        let storage = Some(Arc::from(declared));
+        for region in &*self.without_data {
+            self.routes.change(*region, |route| {
+                if route.attributes.storage.as_deref().is_some_and(is_private) {
+                    let rename = |common| SharedAttributes { storage: storage.clone(), ..common };
+                    route.attributes = Arc::new(route.attributes.with_common(rename));
+                }
+            });
+        }
+    }
+
     /// Recomputes which regions have their data in another storage, and withholds their leases. Call when the
     /// storage of the recorded process becomes known or changes.
     pub(in crate::nodes) fn refresh_missing_data(&mut self, storage: &str) {
         let elsewhere = self.routes.iter().filter(|(_, region)| is_on_other_storage(region, storage));
         let without: BTreeSet<RegionId> = elsewhere.map(|(id, _)| *id).collect();
-        for region in self.without_data.difference(&without) {
-            self.routes.release(region);
+        let found: Vec<RegionId> = self.without_data.difference(&without).copied().collect();
+        for region in found {
+            self.set_withheld(region, false);
         }
         for region in &without {
-            self.routes.withhold(*region);
+            self.set_withheld(*region, true);
         }
         if *self.without_data != without {
             *self.without_data = without;

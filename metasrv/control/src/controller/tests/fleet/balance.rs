@@ -182,7 +182,7 @@ async fn no_region_moves_to_a_datanode_that_names_no_storage_or_another_or_canno
     let (other, deaf) =
         (Spec { storage: "other", ..Spec::default() }, Spec { listens: false, ..Spec::default() });
     for (first, second, why) in [
-        (unnamed.clone(), unnamed, "name no storage"),
+        (Spec::default(), unnamed, "another storage"),
         (Spec::default(), other, "another storage"),
         (Spec::default(), deaf, "it is impaired"),
     ] {
