@@ -8,6 +8,7 @@ use metasrv_store::store::{Change, Store as _, Txn};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::machine;
+use metasrv_tests::place::Place;
 use metasrv_tests::proxy::Proxy;
 use metasrv_tests::space::{self, QUOTA};
 use metasrv_tests::wait::{eventually, throughout};
@@ -56,6 +57,32 @@ async fn where_nothing_is_written_nothing_is_read_again() {
         })
         .await;
         assert_eq!(revision().await, last, "{state}");
+    }
+}
+
+/// Goal: etcd passes the reads on which safety rests through Raft, also while it is full, and creates no revision for them. Method: its count
+/// of committed proposals.
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_are_logged_and_change_nothing() {
+    let directory = machine::disks().unwrap();
+    let etcd = Etcd::start_at(vec![Place::here()], QUOTA.map(str::to_owned).into(), directory.path()).await;
+    let (store, election) = (space::store(&etcd), EtcdElection::new(&etcd.endpoints()).unwrap());
+    let proposals = async || -> u64 {
+        let metrics = metasrv_tests::http::get(&etcd.addr(0), "/metrics").await.unwrap().body;
+        let count =
+            metrics.lines().find_map(|line| line.strip_prefix("etcd_server_proposals_committed_total "));
+        count.unwrap().parse().unwrap()
+    };
+    for is_full in [false, true] {
+        if is_full {
+            space::fill(&etcd).await;
+        }
+        let (revision, before) = (store.list("/none").await.unwrap().revision, proposals().await);
+        assert_eq!(election.read_key("/none").await, Ok(None));
+        assert_eq!(store.get("/none").await, Ok(None));
+        store.get_together(&["/none"], "/none").await.unwrap();
+        assert_eq!(store.list("/none").await.unwrap().revision, revision);
+        assert!(proposals().await >= before + 4, "full: {is_full}");
     }
 }
 

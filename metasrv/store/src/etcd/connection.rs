@@ -36,7 +36,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Deadline of a read or a write, over all endpoints that are tried.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time after which a read without a response is retried on the next endpoint.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(700);
+pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(700);
 /// Pause between two attempts, so that endpoints that refuse at once are not called in a tight loop.
 const RETRY_DELAY: Duration = Duration::from_millis(25);
 /// Maximum size of a response. A page of a list can exceed gRPC's default limit of 4 MiB.
@@ -79,6 +79,12 @@ impl EtcdConnection {
         *self.cached_link(index) = None;
     }
 
+    /// Makes later calls avoid the connection to an endpoint that has not responded in time.
+    pub(super) fn abandon_endpoint(&self, index: usize) {
+        self.discard_link(index);
+        self.rotate(index);
+    }
+
     async fn connect(&self, operation: &'static str, index: usize) -> Result<Arc<Link>, StoreError> {
         let runtime = self.runtime.clone().unwrap_or_else(Handle::current);
         let link =
@@ -87,7 +93,7 @@ impl EtcdConnection {
     }
 
     /// Returns the index of the endpoint for the next call. Skips endpoints of other etcd clusters.
-    fn endpoint(&self) -> usize {
+    pub(super) fn endpoint(&self) -> usize {
         for _ in 0..self.endpoints.len() {
             let index = self.current.load(Ordering::Relaxed);
             if !self.members.cluster.is_foreign(index) {
@@ -364,8 +370,7 @@ impl EtcdConnection {
             match tokio::time::timeout(deadline, attempts).await {
                 Ok(result) => result,
                 Err(_) => {
-                    self.discard_link(asked);
-                    self.rotate(asked);
+                    self.abandon_endpoint(asked);
                     Err(StoreError::Unknown {
                         operation,
                         why: login::timeout_reason(self.members.login.as_ref(), deadline),

@@ -155,16 +155,13 @@ impl EtcdElection {
         }
     }
 
-    /// Reads one key with a linearizable read.
+    /// Reads one key through etcd's log. Leadership rests on this read, because etcd may confirm the keep-alive of a
+    /// revoked lease.
     ///
     /// # Errors
     /// Fails if etcd rejects the read or does not respond in time.
     pub async fn read_key(&self, key: &str) -> Result<Option<Record>, StoreError> {
-        let read = self.leases.call_with_retry("read the election key", CALL_TIMEOUT, |client| {
-            let key = key.to_owned();
-            async move { kv(&client).get(key, None).await }
-        });
-        read.await?.kvs().first().map(to_record).transpose()
+        self.leases.get_logged("read the election key", key).await
     }
 
     /// Revokes a lease, which deletes its election key.
@@ -186,6 +183,8 @@ impl EtcdElection {
     }
 
     /// Returns the election keys of all candidates, oldest first. The oldest key belongs to the leader.
+    ///
+    /// The result may be stale. A key that was ever the oldest stays so until it is deleted, so no candidate wins early.
     ///
     /// # Errors
     /// Fails if etcd rejects the read or does not respond in time.

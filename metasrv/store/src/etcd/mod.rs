@@ -12,6 +12,7 @@ pub mod election;
 mod error;
 mod growth;
 mod link;
+mod logged;
 pub mod login;
 pub mod maintenance;
 pub mod membership;

@@ -1,4 +1,7 @@
 //! Implements the metadata store on etcd's key-value and transaction APIs.
+//!
+//! Single records are read [through etcd's log](super::logged). A list is too large for that. It first gets the current
+//! revision through the log, and accepts no page from an older one.
 
 use std::time::Duration;
 
@@ -8,6 +11,7 @@ use etcd_client::{
 };
 
 use super::connection::{CALL_TIMEOUT, EtcdConnection, Members, kv};
+use super::logged::force_log;
 use super::paging::RangeSplitter;
 use crate::store::{
     Change, Compare, ListPosition, MAX_PREFIX_RECORDS, Outcome, Page, PageVisitor, Record, Store, StoreError,
@@ -30,6 +34,8 @@ struct PageLimits {
     /// Set once a page has timed out. Each request is then sent only once, because etcd keeps working on an
     /// abandoned one, and copies would delay each other.
     timeout: Option<Duration>,
+    /// The revision at the start of the list. A page from a member that has not reached it is stale.
+    min_revision: i64,
 }
 
 impl PageLimits {
@@ -43,7 +49,7 @@ impl PageLimits {
             }
             _ => return Err(error),
         };
-        Ok(PageLimits { records: self.records.div_euclid(PAGE_SHRINK_FACTOR).max(1), timeout })
+        Ok(PageLimits { records: self.records.div_euclid(PAGE_SHRINK_FACTOR).max(1), timeout, ..self })
     }
 }
 
@@ -76,6 +82,13 @@ impl EtcdStore {
         Ok(answer.header().map_or(0, etcd_client::ResponseHeader::cluster_id))
     }
 
+    /// Returns the limits for the first page of a list that begins now.
+    async fn begin_list(&self, records: i64) -> Result<PageLimits, StoreError> {
+        let answer = self.connection.read_logged("list", Vec::new()).await?;
+        let min_revision = answer.header().map_or(0, etcd_client::ResponseHeader::revision);
+        Ok(PageLimits { records, timeout: None, min_revision })
+    }
+
     /// Reads one page of `from..end` at `revision`, where 0 means the latest. Returns the records, the
     /// response's revision, and whether more records follow.
     ///
@@ -95,7 +108,13 @@ impl EtcdStore {
                 .with_revision(revision)
                 .with_sort(SortTarget::Key, order);
             let from = from.to_owned();
-            async move { kv(&client).get(from, Some(options)).await }
+            async move {
+                let page = kv(&client).get(from, Some(options)).await?;
+                match page.header().is_some_and(|header| header.revision() < limits.min_revision) {
+                    true => Err(tonic::Status::unavailable("the member returned stale data").into()),
+                    false => Ok(page),
+                }
+            }
         };
         let mut answer = match limits.timeout {
             None => self.connection.call_with_retry("list", CALL_TIMEOUT, read).await?,
@@ -151,7 +170,7 @@ impl EtcdStore {
     ) -> Result<i64, StoreError> {
         let (mut first_revision, mut left) = (0, most);
         let mut from = first.as_bytes().to_vec();
-        let mut limits = PageLimits { records: MAX_PAGE_RECORDS, timeout: None };
+        let mut limits = self.begin_list(MAX_PAGE_RECORDS).await?;
         loop {
             limits.records = limits.records.min(i64::try_from(left).unwrap_or(i64::MAX)).max(1);
             let stop = parts.end(&from, end);
@@ -189,14 +208,7 @@ impl EtcdStore {
 impl Store for EtcdStore {
     async fn get(&self, key: &str) -> Result<Option<Record>, StoreError> {
         check_key(key)?;
-        let answer = self
-            .connection
-            .call_with_retry("get", CALL_TIMEOUT, |client| {
-                let key = key.to_owned();
-                async move { kv(&client).get(key, None).await }
-            })
-            .await?;
-        answer.kvs().first().map(to_record).transpose()
+        self.connection.get_logged("get", key).await
     }
 
     async fn list(&self, prefix: &str) -> Result<Page, StoreError> {
@@ -242,7 +254,7 @@ impl Store for EtcdStore {
         if records == 0 || (end != [0] && first.as_bytes() >= end.as_slice()) {
             return Ok(Vec::new());
         }
-        let mut limits = PageLimits { records, timeout: None };
+        let mut limits = self.begin_list(records).await?;
         loop {
             match self.read_page(first.as_bytes(), &end, SortOrder::Descend, 0, limits).await {
                 Ok((records, ..)) => return Ok(records),
@@ -251,7 +263,6 @@ impl Store for EtcdStore {
         }
     }
 
-    /// Uses one read-only etcd transaction, which is as linearizable as a plain read.
     async fn get_together(
         &self,
         keys: &[&str],
@@ -261,14 +272,7 @@ impl Store for EtcdStore {
         let mut reads: Vec<TxnOp> = keys.iter().map(|key| TxnOp::get(*key, None)).collect();
         let most = i64::try_from(MAX_PREFIX_RECORDS).unwrap_or(i64::MAX);
         reads.push(TxnOp::get(prefix, Some(GetOptions::new().with_prefix().with_limit(most))));
-        let request = etcd_client::Txn::new().and_then(reads);
-        let answer = self
-            .connection
-            .call_with_retry("get", CALL_TIMEOUT, |client| {
-                let request = request.clone();
-                async move { kv(&client).txn(request).await }
-            })
-            .await?;
+        let answer = self.connection.read_logged("get", reads).await?;
         let mut answers = answer.op_responses().into_iter().map(|response| match response {
             TxnOpResponse::Get(found) => found.kvs().iter().map(to_record).collect(),
             _ => Ok(Vec::new()),
@@ -281,7 +285,10 @@ impl Store for EtcdStore {
     async fn commit(&self, txn: Txn) -> Result<Outcome, StoreError> {
         txn.check()?;
         let compares: Vec<etcd_client::Compare> = txn.compares.iter().map(to_compare).collect();
-        let changes: Vec<TxnOp> = txn.changes.iter().map(to_operation).collect();
+        let changes: Vec<TxnOp> = match txn.changes.is_empty() {
+            true => force_log(),
+            false => txn.changes.iter().map(to_operation).collect(),
+        };
         let reads: Vec<TxnOp> = txn.compares.iter().map(|compare| TxnOp::get(compare.key(), None)).collect();
         let request = etcd_client::Txn::new().when(compares).and_then(changes).or_else(reads);
         let answer = self
@@ -344,6 +351,9 @@ fn to_compare(compare: &Compare) -> etcd_client::Compare {
         }
         Compare::ModRevision { key, revision } => {
             etcd_client::Compare::mod_revision(key.as_str(), CompareOp::Equal, *revision)
+        }
+        Compare::ModRevisionAtLeast { key, revision } => {
+            etcd_client::Compare::mod_revision(key.as_str(), CompareOp::Greater, revision.saturating_sub(1))
         }
     }
 }

@@ -15,7 +15,7 @@ const STALE_READS: FixedVersions = [(3, 4, 42), (3, 5, 28), (3, 6, 9)];
 /// First etcd versions that no longer confirm the renewal of a lease that was revoked concurrently.
 const FALSE_RENEWALS: FixedVersions = [(3, 4, 38), (3, 5, 23), (3, 6, 5)];
 
-/// Raises a condition for etcd members whose release has bugs that affect leader election.
+/// Raises a condition for etcd members whose release has known bugs. Safety does not depend on their absence.
 ///
 /// A member that does not report its version is assumed to be fine. With authentication enabled, some
 /// releases report it only to root.
