@@ -1,6 +1,7 @@
 """Puts or gets a pair, wherever the routes say that its region is."""
 
 import argparse
+import contextlib
 import itertools
 import sys
 import threading
@@ -9,6 +10,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 import grpc
+from cluster import choose_cluster, is_successor, matches
 from metasrv.v1.key_value_pb2 import GetRequest, PutRequest
 from metasrv.v1.key_value_pb2_grpc import KeyValueStub
 from metasrv.v1.routes_pb2 import Route, WatchRoutesRequest
@@ -24,21 +26,33 @@ class Routes:
 
     def __init__(self, replicas: list[str]) -> None:
         self.known: tuple[dict[int, Route], Metadata] = {}, ()  # The routes, and the header that names their cluster.
+        self.replicas, self.cluster = replicas, choose_cluster(replicas)
         self.resume = WatchRoutesRequest()
-        threading.Thread(target=self.follow, args=[replicas], daemon=True).start()
+        self.confirmed_at = 0.0  # When etcd last confirmed the routes.
+        threading.Thread(target=self.follow, daemon=True).start()
 
-    def follow(self, replicas: list[str]) -> None:
-        for replica in itertools.cycle(replicas):
-            try:
-                with grpc.insecure_channel(replica) as channel:
-                    self.watch(RoutesStub(channel))
-            except grpc.RpcError:
-                time.sleep(0.1)
+    def follow(self) -> None:
+        for replica in itertools.cycle(self.replicas):
+            with contextlib.suppress(grpc.RpcError), grpc.insecure_channel(replica) as channel:
+                self.watch(RoutesStub(channel))
+            time.sleep(0.1)
 
     def watch(self, stub: RoutesStub) -> None:
         snapshot: dict[int, Route] = {}
+        began = time.monotonic()
         # The deadline gets us away from a replica that hangs. Resuming costs one message.
-        for message in stub.Watch(self.resume, timeout=5):
+        for index, message in enumerate(stub.Watch(self.resume, timeout=5)):
+            if not matches(self.cluster, sender := (message.installation, message.lineage)):
+                if is_successor(sender, self.cluster, self.replicas):
+                    self.cluster, self.resume = sender, WatchRoutesRequest()
+                return
+            listed_at = time.monotonic() - message.listed_ms_ago / 1000
+            if index == 0 and not message.snapshot and listed_at >= self.confirmed_at:
+                # etcd may have been rolled back before the replica listed it.
+                self.resume = WatchRoutesRequest()
+                return
+            if message.complete and (message.snapshot or not (message.changed or message.dropped_region_ids)):
+                self.confirmed_at = began + message.confirmed_after_ms / 1000
             routes = snapshot if message.snapshot else self.known[0]
             routes.update((route.region_id, route) for route in message.changed)
             for region_id in message.dropped_region_ids:
@@ -74,8 +88,9 @@ def main() -> None:
     parser.add_argument("key", type=str.encode)
     parser.add_argument("value", type=str.encode, nargs="?")
     arguments = parser.parse_args()
-    routes, pair = Routes(arguments.metasrv.split(",")), {"region_id": arguments.region, "key": arguments.key}
+    pair = {"region_id": arguments.region, "key": arguments.key}
     try:
+        routes = Routes(arguments.metasrv.split(","))
         if arguments.value is None:
             get = GetRequest(**pair)
             found = routes.ask(arguments.region, lambda node, named: node.Get(get, timeout=2, metadata=named))
@@ -83,7 +98,7 @@ def main() -> None:
         else:
             put = PutRequest(**pair, value=arguments.value)
             routes.ask(arguments.region, lambda node, named: node.Put(put, timeout=2, metadata=named))
-    except TimeoutError as error:
+    except (TimeoutError, ConnectionError) as error:
         sys.exit(f"error: {error}")
 
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import grpc
+from cluster import choose_cluster, is_successor, matches
 from greptime.v1.meta import heartbeat_pb2 as meta
 from greptime.v1.meta.heartbeat_pb2_grpc import HeartbeatStub
 from metasrv.v1 import instruction_pb2, key_value_pb2, key_value_pb2_grpc
@@ -145,13 +146,19 @@ class Heartbeats:
         )
 
     def run(self, replicas: list[str]) -> None:
+        ours = self.identity.header
         for replica in itertools.cycle(replicas):
             try:
+                if not ours.installation:
+                    ours.installation, ours.lineage = choose_cluster(replicas)
                 with grpc.insecure_channel(replica) as channel:
-                    question = meta.AskLeaderRequest(header=self.identity.header, wait_ms=800)
-                    leader = HeartbeatStub(channel).AskLeader(question, timeout=1).leader.addr
-                if leader:
-                    self.stream(leader)
+                    question = meta.AskLeaderRequest(header=ours, wait_ms=800)
+                    answer = HeartbeatStub(channel).AskLeader(question, timeout=1)
+                own, theirs = (ours.installation, ours.lineage), (answer.header.installation, answer.header.lineage)
+                if not matches(own, theirs) and is_successor(theirs, own, replicas):
+                    ours.lineage = theirs[1]
+                if answer.leader.addr:
+                    self.stream(answer.leader.addr)
             except (grpc.RpcError, ConnectionError, queue.Full) as error:
                 logging.warning("no heartbeat stream: %s", error.details() if isinstance(error, grpc.Call) else error)
             time.sleep(0.2)
@@ -183,14 +190,16 @@ class Heartbeats:
                 yield signed(meta.HeartbeatRequest(mailbox_message=replies.get(timeout=self.interval)))
 
     def check(self, response: meta.HeartbeatResponse) -> None:
-        """Listens only to the newest leader of its own installation."""
+        """Listens only to the newest leader of its own cluster."""
         theirs, ours = response.header, self.identity.header
         if theirs.error.code in (STALE_INCARNATION, SUPERSEDED):
             sys.exit(f"error: {theirs.error.err_msg}")
-        if theirs.error.code or theirs.term < ours.term or ours.installation not in (0, theirs.installation):
-            raise ConnectionError(theirs.error.err_msg or "the response came from a deposed leader or another installation")
-        ours.term, ours.installation = theirs.term, theirs.installation
-        self.regions.joined = theirs.installation, theirs.lineage
+        is_own = matches((ours.installation, ours.lineage), (theirs.installation, theirs.lineage))
+        if theirs.error.code or theirs.term < ours.term or not is_own:
+            raise ConnectionError(theirs.error.err_msg or "the response came from a deposed leader or another cluster")
+        # Only the first response of a stream has the lineage.
+        ours.term, ours.lineage = theirs.term, theirs.lineage or ours.lineage
+        self.regions.joined = ours.installation, ours.lineage
 
 
 def main() -> None:
