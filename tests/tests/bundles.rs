@@ -286,7 +286,11 @@ fn start_host(user: &Workstation, storage: &Path) -> ([Process; 2], String) {
         "run --node-id 1 --metasrv {grpc} --grpc-addr {node} --data {home}/d --storage file://{}",
         storage.display()
     );
-    let serve = format!("serve --embedded {home}/m --grpc-addr {grpc} --http-addr {http}");
+    let pin = std::fs::read_to_string(tls.join("installation")).unwrap();
+    let serve = format!(
+        "serve --embedded {home}/m --grpc-addr {grpc} --http-addr {http} --installation {}",
+        pin.trim()
+    );
     ([start("metasrv", "replica", serve), start("datanode", "datanode", run)], grpc)
 }
 

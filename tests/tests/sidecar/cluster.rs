@@ -199,13 +199,13 @@ async fn one_certificate_serves_all_sidecars_of_one_keyspace() {
         command.current_dir(home);
         metactl::run(command).await
     };
-    assert_eq!(run("init --hosts 127.0.0.1").await.code, 0);
+    assert_eq!(run("init --hosts 127.0.0.1 --installation 0000feed").await.code, 0);
     run("cert issue jobs --role sidecar").await.fails(2, &["--keyspace"]);
     assert_eq!(run("cert issue jobs --role sidecar --keyspace jobs").await.code, 0);
     let tls = "cluster/hosts/127.0.0.1/tls";
     let serve = format!(
         "serve --embedded m --initial-fencing on --grpc-addr 127.0.0.1:{port} --http-addr 127.0.0.1:{} --tls-ca {tls}/ca.pem \
-         --tls-certificate {tls}/replica.pem --tls-key {tls}/replica.key",
+         --tls-certificate {tls}/replica.pem --tls-key {tls}/replica.key --installation 0000feed",
         free_port()
     );
     let _replica = Process::start("replica", &binary("metasrv"), serve.split(' '), home);

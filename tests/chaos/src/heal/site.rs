@@ -77,7 +77,8 @@ impl Site {
         let etcd = Etcd::start(1, directory.path()).await;
         let tls = "cluster/hosts/127.0.0.1/tls";
         let flags = format!(
-            "--etcd-endpoints {} --initial-fencing on --tls-ca {tls}/ca.pem --tls-certificate {tls}/replica.pem --tls-key {tls}/replica.key",
+            "--etcd-endpoints {} --installation 0000feed --initial-fencing on --tls-ca {tls}/ca.pem \
+             --tls-certificate {tls}/replica.pem --tls-key {tls}/replica.key",
             etcd.endpoints().join(",")
         );
         let replica =
@@ -97,7 +98,7 @@ impl Site {
 
     /// Starts the replicas and `size` processes of each pool. The sidecars create their own keyspaces.
     pub async fn populate(&mut self, size: u64) -> Result<(), String> {
-        self.run("init --hosts 127.0.0.1").await?;
+        self.run("init --hosts 127.0.0.1 --installation 0000feed").await?;
         self.replicas.iter_mut().for_each(|replica| replica.start(self.directory.path()));
         self.command("wait --for leader --timeout 25s").await?;
         for (pool, name) in Pool::ALL.map(|pool| (pool, pool.keyspace())) {
