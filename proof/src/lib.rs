@@ -9,6 +9,7 @@
 
 pub mod clock;
 pub mod copies;
+pub mod dropped;
 pub mod election;
 pub mod exemptions;
 pub mod fencing;
@@ -21,6 +22,7 @@ pub mod overload;
 pub mod ranges;
 pub mod region;
 pub mod requests;
+pub mod rollbacks;
 pub mod search;
 pub mod serials;
 pub mod sets;

@@ -6,6 +6,7 @@
 use metasrv_core_proof::guard::{self, Rule, Safeguard};
 
 use crate::copies::{self, Copies};
+use crate::dropped::{self, DroppedKeyspaces};
 use crate::election::{self, Elections};
 use crate::exemptions::{self, Exemptions};
 use crate::fencing::{self, Fencing, Reads};
@@ -16,6 +17,7 @@ use crate::overload::{self, Overloads};
 use crate::ranges::{self, Ranges};
 use crate::region::{self, Happens, Region};
 use crate::requests::{self, Requests};
+use crate::rollbacks::{self, Rollbacks};
 use crate::search::{Effort, Outcome, search};
 use crate::serials::{self, Serials};
 use crate::sets::{self, Sets};
@@ -64,6 +66,10 @@ pub enum Within {
     Overload(overload::Bounds),
     /// Leases that change their length.
     LongLeases(long_leases::Bounds),
+    /// The model of a store that is rolled back.
+    Rollbacks(rollbacks::Bounds),
+    /// Keyspaces that are dropped and created again.
+    Dropped(dropped::Bounds),
 }
 
 const NOTHING: Happens = Happens { deaths: false, stops: false, resigns: false, late_requests: false };
@@ -226,15 +232,59 @@ pub const EXEMPTED: Scope =
 pub const OVERLOADED: Scope =
     Scope { name: "overloaded", most: None, within: Within::Overload(overload::Bounds { ticks: 20 }) };
 
+/// The store is rolled back, and the replicas restart or keep running.
+pub const ROLLED_BACK: Scope = Scope {
+    name: "rolled-back",
+    most: None,
+    within: Within::Rollbacks(rollbacks::Bounds { elections: 2, cuts: 2 }),
+};
+
 /// Leases are lengthened and shortened, while the leader changes and an older snapshot is restored.
 pub const LENGTHENED: Scope =
     Scope { name: "lengthened", most: None, within: Within::LongLeases(long_leases::Bounds { terms: 4 }) };
 
+/// A keyspace is dropped and created again, while the leader changes.
+pub const RECREATED: Scope =
+    Scope { name: "recreated", most: None, within: Within::Dropped(dropped::Bounds { terms: 4 }) };
+
 /// The scopes that `make model` searches without a mutation.
-pub const SCOPES: [Scope; 34] = [
-    TERMS, MOVES, RESIGNS, RESTARTS, DEATHS, HEIRS, STOPS, LATE, DEPOSED, OVERTAKEN, LEAVES, UNPROVED,
-    RIVALS, MIGRATES, HANDED, SETS, LANE, FENCING, FOLLOWED, LEASED, SETTLED, COMPARED, SPLITS, MERGES,
-    PARTED, JOINED, TAILED, CHURNED, REPLICATED, REWOUND, COPIED, EXEMPTED, OVERLOADED, LENGTHENED,
+pub const SCOPES: [Scope; 36] = [
+    TERMS,
+    MOVES,
+    RESIGNS,
+    RESTARTS,
+    DEATHS,
+    HEIRS,
+    STOPS,
+    LATE,
+    DEPOSED,
+    OVERTAKEN,
+    LEAVES,
+    UNPROVED,
+    RIVALS,
+    MIGRATES,
+    HANDED,
+    SETS,
+    LANE,
+    FENCING,
+    FOLLOWED,
+    LEASED,
+    SETTLED,
+    COMPARED,
+    SPLITS,
+    MERGES,
+    PARTED,
+    JOINED,
+    TAILED,
+    CHURNED,
+    REPLICATED,
+    REWOUND,
+    COPIED,
+    EXEMPTED,
+    OVERLOADED,
+    LENGTHENED,
+    ROLLED_BACK,
+    RECREATED,
 ];
 
 /// A deliberate bug that a search must detect.
@@ -322,6 +372,21 @@ impl Mutation {
                 | Safeguard::LoweringCountsAtOnce
                 | Safeguard::UnrecordedLeasesAreLong,
             ) => LENGTHENED,
+            Mutation::WithoutSafeguard(
+                Safeguard::ColdLeaderHolds
+                | Safeguard::StampsShowRollback
+                | Safeguard::RollCallIsComplete
+                | Safeguard::RollCallListens
+                | Safeguard::WitnessIsRecorded
+                | Safeguard::HoldCoversOtherSettings,
+            ) => ROLLED_BACK,
+            Mutation::WithoutSafeguard(
+                Safeguard::DroppedHoldersAreAwaited
+                | Safeguard::DropCoversEarlierTerms
+                | Safeguard::DropIsRecordedFirst
+                | Safeguard::DropOutlivesLeader
+                | Safeguard::HoldOutlivesLeader,
+            ) => RECREATED,
             Mutation::WithoutSafeguard(_) => EXEMPTED,
             Mutation::With(slip) => scope_of_slip(slip),
         }
@@ -434,6 +499,7 @@ fn scope_of_slip(slip: Slip) -> Scope {
         | Slip::CatchUpAddsOne => COPIED,
         Slip::ExemptionIsIgnored | Slip::ExemptionIsNotStored | Slip::EndingExemptionAdmits => EXEMPTED,
         Slip::WaitsForSetting | Slip::ResignationLowersRecord | Slip::GrantsAfterOlderRestore => LENGTHENED,
+        Slip::HoldRenewsLapsedLease | Slip::HoldIsNotInherited => ROLLED_BACK,
     }
 }
 
@@ -456,6 +522,8 @@ fn search_in(scope: Scope, without: Option<Rule>, slip: Option<Slip>, effort: Ef
         Within::Copies(bounds) => search(Copies { bounds, slip }, without, effort),
         Within::Exemptions(bounds) => search(Exemptions { bounds, slip }, without, effort),
         Within::Overload(bounds) => search(Overloads { bounds, slip }, without, effort),
+        Within::Dropped(bounds) => search(DroppedKeyspaces { bounds, slip }, without, effort),
         Within::LongLeases(bounds) => search(LongLeases { bounds, slip }, without, effort),
+        Within::Rollbacks(bounds) => search(Rollbacks { bounds, slip }, without, effort),
     }
 }

@@ -28,8 +28,8 @@ mod sampled {
 
     use metasrv_core_proof::guard::Rule;
     use metasrv_proof::mutation::{
-        COMPARED, COPIED, EXEMPTED, HANDED, LEASED, Mutation, OVERLOADED, REPLICATED, SETTLED, STOPS, TAILED,
-        exhaust,
+        COMPARED, COPIED, EXEMPTED, HANDED, LEASED, Mutation, OVERLOADED, RECREATED, REPLICATED, SETTLED,
+        STOPS, TAILED, exhaust,
     };
     use metasrv_proof::ranges::{self, Ranges};
     use metasrv_proof::region::{Bounds, Happens, Region};
@@ -83,6 +83,18 @@ mod sampled {
             assert_eq!(outcome.broken, None);
             assert_eq!(outcome.unseen, Vec::<&str>::new());
             assert!(outcome.states > 5_000, "{} states prove little", outcome.states);
+        }
+    }
+
+    /// Goal: a keyspace that is created again never shares a lease with the dropped one, and needs each of its rules. Method: search
+    /// all states, and then once without each rule.
+    #[test]
+    fn each_rule_of_dropped_keyspaces_is_needed() {
+        let _alone = alone();
+        let outcome = exhaust(RECREATED, 2);
+        assert_eq!((outcome.broken, outcome.unseen), (None, Vec::new()));
+        for mutation in Mutation::all().filter(|mutation| mutation.scope() == RECREATED) {
+            assert!(mutation.search().broken.is_some(), "{mutation:?}");
         }
     }
 

@@ -48,6 +48,7 @@ cases! {
     NotRecovered => holds::an_outage_outlasts_its_leader,
     LeaderOverloaded => holds::an_overload_ends,
     UnrecordedLeases => holds::unrecorded_leases_expire,
+    DropPending => holds::the_holder_of_a_dropped_keyspace_stops,
 }
 
 #[test]

@@ -264,6 +264,8 @@ cause_codes! {
     LeaderOverloaded = "leader_overloaded";
     /// The metadata was restored, and leases that it does not record may still be valid.
     UnrecordedLeases = "unrecorded_leases";
+    /// A new keyspace waits for the holders of a dropped keyspace with its name.
+    DropPending = "drop_pending";
 }
 
 // Names in released versions.

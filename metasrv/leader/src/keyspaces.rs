@@ -7,8 +7,11 @@
 //! | ready | all regions exist | none |
 //! | dropping | regions are being deleted in batches | finishes the deletion |
 //!
-//! Only one keyspace is created or dropped at a time.
+//! Only one keyspace is created or dropped at a time. A new keyspace gets no lease while a holder of a dropped one with its
+//! name may have one.
 
+mod holders;
+mod holds;
 mod warnings;
 
 use std::collections::BTreeMap;
@@ -19,6 +22,7 @@ use std::time::Duration;
 use metasrv_base::clock::wall_clock_ms;
 use metasrv_base::format::unknown_name;
 use metasrv_core::catalog::{Entry, drop_epoch};
+use metasrv_core::dropped::inherits_hold;
 use metasrv_core::grant::Reported;
 use metasrv_core::id::{ClusterId, Epoch, NodeKey, RegionId, Role};
 use metasrv_core::keyspace::{even_bounds, ranges, regions_per_node};
@@ -36,6 +40,7 @@ use metasrv_store::store::Change;
 use metasrv_store::store::fenced::{CommitError, Write};
 use parking_lot::RwLock;
 
+use crate::fencing::Fencing;
 use crate::followers::Followers;
 use crate::mailbox::Pushers;
 use crate::nodes::{Node, NodeTable};
@@ -43,6 +48,9 @@ use crate::routes::{
     CreateError, DedicatedStorages, NewRegions, RangeRegion, RelocateError, RouteEdit, Routes,
 };
 use crate::term::TermHandles;
+use holds::DroppedHolders;
+
+pub use holds::DropWait;
 
 /// Maximum number of keyspaces in one installation.
 const MAX_KEYSPACES: usize = 1_000;
@@ -127,8 +135,12 @@ pub struct Keyspaces {
     has_any: AtomicBool,
     /// Locked for the whole duration of creating, changing or dropping a keyspace.
     records: tokio::sync::Mutex<KeyspaceRecords>,
+    dropped: DroppedHolders,
+    /// Random offset of this term's keyspace ids. After a rollback of the store, another term can have the same number.
+    id_offset: u64,
     term: TermHandles,
     nodes: Arc<NodeTable>,
+    fencing: Arc<Fencing>,
     followers: Arc<Followers>,
     routes: Arc<Routes>,
 }
@@ -137,16 +149,22 @@ impl Keyspaces {
     pub(crate) fn new(
         term: &TermHandles,
         nodes: &Arc<NodeTable>,
+        fencing: &Arc<Fencing>,
         followers: &Arc<Followers>,
         routes: &Arc<Routes>,
         records: KeyspaceRecords,
     ) -> Keyspaces {
+        let held = records.values().filter(|it| inherits_hold(it.value.is_held));
+        held.for_each(|it| nodes.hold_keyspace(it.value.id));
         Keyspaces {
             ready: RwLock::new(list_ready(&records)),
             has_any: AtomicBool::new(!records.is_empty()),
             records: tokio::sync::Mutex::new(records),
+            dropped: DroppedHolders::default(),
+            id_offset: u64::from(rand::random::<u32>() >> 1),
             term: term.clone(),
             nodes: Arc::clone(nodes),
+            fencing: Arc::clone(fencing),
             followers: Arc::clone(followers),
             routes: Arc::clone(routes),
         }
@@ -164,7 +182,7 @@ impl Keyspaces {
     }
 
     /// Creates a keyspace with all its regions. Returns the keyspace and its regions by node. The caller must
-    /// instruct the nodes to open them.
+    /// instruct the nodes to open them. If the keyspace is held, the leader sends that instruction when the hold ends.
     ///
     /// # Errors
     /// [`KeyspaceError`]. A partly created keyspace is deleted, either immediately or by a later leader.
@@ -202,7 +220,7 @@ impl Keyspaces {
                     .unwrap_or_default()
             }
         };
-        let id = self.term.writer.new_id();
+        let id = self.term.writer.new_id().saturating_add(self.id_offset);
         let range = |(start, end)| KeyRange { keyspace_id: id, start, end, hashed: hashed.is_some() };
         let ranges: Vec<KeyRange> = ranges(&bounds).into_iter().map(range).collect();
         self.check_region_limit(ranges.len())?;
@@ -233,8 +251,10 @@ impl Keyspaces {
             reason: reason.clone(),
             term: self.term.number().0,
             settings,
+            is_held: self.must_hold(&name, id),
         };
         self.write_keyspace(&mut known, &name, &record, None).await?;
+        self.begin_hold(&name, &record);
         let created = match self.routes.create_regions(pushers, &wanted).await {
             Ok(created) => {
                 record.set_state(KeyspaceState::Ready);
@@ -349,12 +369,13 @@ impl Keyspaces {
             reason: "recovered from the storage".to_owned(),
             term: self.term.number().0,
             settings: None,
+            is_held: self.must_hold(name, range.keyspace_id),
         };
+        self.begin_hold(name, &value);
         let change = Change::Put { key: self.term.keys().keyspace(name), value: record::encode(&value) };
-        let revision = self
-            .routes
-            .edit_routes_with(routes, Some(Write { change, expected_mod_revision: 0 }), events)
-            .await?;
+        let write = Some(Write { change, expected_mod_revision: 0 });
+        let committed = self.routes.edit_routes_with(routes, write, events).await;
+        let revision = committed.inspect_err(|_| _ = self.nodes.release_keyspace(value.id))?;
         known.insert(name.to_owned(), Versioned { value, revision });
         self.refresh_cache(&known);
         Ok(())
@@ -389,6 +410,15 @@ impl Keyspaces {
                 return;
             }
             tokio::time::sleep(CLEANUP_RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Withholds a new keyspace if its record demands that. Call this before its routes exist.
+    fn begin_hold(&self, name: &str, record: &KeyspaceRecord) {
+        if record.is_held {
+            tracing::info!(term = %self.term.number(), keyspace = name, "holding a new keyspace until the holders of a dropped one have stopped");
+            self.nodes.hold_keyspace(record.id);
+            self.dropped.review();
         }
     }
 
@@ -427,6 +457,8 @@ impl Keyspaces {
     /// Drops all regions of a keyspace, then its record.
     async fn delete_keyspace(&self, known: &mut KeyspaceRecords, name: &str) -> Result<usize, KeyspaceError> {
         let Some(Versioned { value: record, revision }) = known.get(name).cloned() else { return Ok(0) };
+        self.term.writer.record_incomplete_drop().await?;
+        self.dropped.review();
         let regions = self.keyspace_regions(record.id);
         if let Some(epoch) = regions.iter().map(|(.., epoch)| drop_epoch(*epoch)).max() {
             // The state of the record already keeps the keyspace from being used again.
@@ -442,12 +474,16 @@ impl Keyspaces {
                 let change = Change::Delete { key: self.term.keys().keyspace(name) };
                 self.term.writer.commit(vec![Write { change, expected_mod_revision: revision }]).await?;
                 known.remove(name);
+                self.nodes.release_keyspace(record.id);
                 self.refresh_cache(known);
                 return Ok(dropped);
             }
             for chunk in regions.chunks(self.term.writer.batch_size()) {
                 match self.routes.drop_regions(chunk, &format!("keyspace {name} was dropped")).await {
-                    Ok(()) => dropped = dropped.saturating_add(chunk.len()),
+                    Ok(writers) => {
+                        self.dropped.add(name, record.id, writers);
+                        dropped = dropped.saturating_add(chunk.len());
+                    }
                     // The store refused the size, so start another pass with smaller batches.
                     Err(_) if chunk.len() > self.term.writer.batch_size() => break,
                     Err(RelocateError::Commit(error)) if !matches!(error, CommitError::Conflict { .. }) => {

@@ -46,7 +46,7 @@ pub use fencing::{Fencing, FencingMode, FencingPlan, NotAdmitted};
 pub use followers::{
     FollowerReply, FollowerSelection, Followers, Placement, PlacementChange, PlacementTable,
 };
-pub use keyspaces::{KeyspaceError, Keyspaces, KnownKeyspace, NewKeyspace};
+pub use keyspaces::{DropWait, KeyspaceError, Keyspaces, KnownKeyspace, NewKeyspace};
 pub use leader::Leader;
 pub use leases::{DatagramOutcome, Leases, ListGrant, SetGrant, SetRenewal, last_grant};
 pub use nodes::{
@@ -56,7 +56,7 @@ pub use nodes::{
 pub use openings::Opener;
 pub use pacing::Pacing;
 pub use quarantine::{Quarantine, Quarantined};
-pub use recovery::{Recovery, RecoveryStatus};
+pub use recovery::{IdCheck, Recovery, RecoveryStatus, RollbackEvidence};
 pub use registrar::{ExitNotStored, Handshake, ProcessStatus, Registrar};
 pub use reports::Reports;
 pub use routes::{
@@ -67,7 +67,7 @@ pub use takeover::{
     TakeoverSnapshot, build_state, take_over, term_numbers,
 };
 pub use term::{
-    HistoryEntrySize, Leadership, NextTerm, Resignation, SuccessionError, TermWriter, hand_over, resign,
+    HistoryEntrySize, Hold, Leadership, NextTerm, Resignation, SuccessionError, TermWriter, hand_over, resign,
 };
 
 #[cfg(test)]

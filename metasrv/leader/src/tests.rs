@@ -1,6 +1,7 @@
 //! Tests the leader against an in-memory store with virtual time: which processes are recorded or must wait,
 //! which epochs are raised, and what a successor inherits.
 
+mod dropped;
 mod expected;
 mod inherited;
 mod initial_fencing;

@@ -10,6 +10,25 @@ use rustix::process::Signal;
 
 use super::screen::{Screen, diagnose, kill, quick, recovers, shell, start};
 
+pub async fn the_holder_of_a_dropped_keyspace_stops(code: CauseCode) {
+    let mut cluster = quick().timing("5s", "30s", "200ms").datanodes(2).start().await;
+    cluster.connected(&[1, 2]).await;
+    shell(&cluster, "metactl keyspace create orders --hash --regions 1 --wait").await;
+    let holder =
+        on(&cluster, "keyspace locate orders zoe -o jsonl").await.json()["node_id"].as_u64().unwrap();
+    shell(&cluster, &format!("metactl node cordon {holder}")).await;
+    cluster.datanode(holder).process.as_ref().unwrap().signal(Signal::STOP);
+    shell(
+        &cluster,
+        "metactl keyspace drop orders --yes && metactl keyspace create orders --hash --regions 2",
+    )
+    .await;
+    let phrases = [&format!("keyspace orders waits for datanode {holder} to stop"), "without a command"];
+    diagnose(&cluster, code, &phrases).await.offers_no_command();
+    cluster.datanode(holder).process.as_ref().unwrap().signal(Signal::CONT);
+    recovers(&cluster).await;
+}
+
 pub async fn a_restart_is_cancelled(code: CauseCode) {
     let mut cluster = start(quick(), 2).await;
     shell(&cluster, "metactl node restarting 1 --for 10m --reason kernel").await;

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use metasrv_tests::binaries::binary;
+use metasrv_tests::cluster::Cluster;
 use metasrv_tests::http::get;
 use metasrv_tests::metactl;
 use metasrv_tests::ports::free_port;
@@ -67,6 +68,42 @@ async fn a_singleton_finishes_before_its_sidecar_stops(without: &str) -> Verdict
     assert_eq!(second.process.ended(LONG).await.code(), Some(137));
     assert!(second.process.log().contains("was about to expire"));
     Ok(())
+}
+
+/// Starts a singleton that needs 4 s to stop. Returns the sidecar and its program's pid.
+async fn start_slow_singleton(site: &mut Site) -> (Sidecar, u64) {
+    site.apps.set(json!({ "stop_ms": 4_000 }));
+    let owner = site.apps.start(&format!("{SINGLETON} --node-id 2")).await;
+    (owner, site.work_above(0).await.pid)
+}
+
+/// Waits for the program after the one with this pid, and checks that their lives do not overlap.
+async fn next_life_is_alone(site: &Site, pid: u64) {
+    let next = site.apps.call("work", LONG, |life| life.pid != pid).await.unwrap();
+    let first = site.apps.call("work", LONG, |life| life.pid == pid).await.unwrap();
+    assert!(!is_running(pid) && first.ran_until <= next.began, "{first:?} overlaps {next:?}");
+}
+
+/// The lease outlasts the test's deadline, so only the confirmed stop can end the wait.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_singleton_finishes_before_its_keyspace_opens_again() {
+    let mut site = Site::start("60s", "").await;
+    let (_owner, pid) = start_slow_singleton(&mut site).await;
+    let _spare = site.apps.start(&format!("{SINGLETON} --node-id 1")).await;
+    site.metactl("keyspace drop jobs --yes").await;
+    site.metactl("keyspace create jobs --hash --regions 1").await;
+    next_life_is_alone(&site, pid).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sidecar_that_creates_a_dropped_keyspace_waits_under_the_next_leader() {
+    let builder = Cluster::steady().etcd(1).replicas(2).argument("--initial-fencing", "on");
+    let mut site = Site::on(builder.argument("--region-lease", "8s").start().await, "");
+    let (_owner, pid) = start_slow_singleton(&mut site).await;
+    site.metactl("keyspace drop jobs --yes").await;
+    site.metactl("leader transfer").await;
+    let _spare = site.apps.start(&format!("{SINGLETON} --node-id 1")).await;
+    next_life_is_alone(&site, pid).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

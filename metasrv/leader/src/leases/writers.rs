@@ -51,8 +51,9 @@ impl Leases {
         now: BootTime,
     ) -> (Option<RegionId>, usize) {
         let (contact, may_write) = (self.nodes.contact(node, now), self.may_write(node, now));
-        if contact != Contact::Heard {
-            let writer = Writer::classify(contact, may_write, LeaseStatus::Unleased);
+        if contact != Contact::Heard || node.process.is_held_back() {
+            let status = if contact == Contact::Heard { LeaseStatus::Down } else { LeaseStatus::Unleased };
+            let writer = Writer::classify(contact, may_write, status);
             census.count(writer, node.regions.len(), restarts);
             node.regions.record_transition(None, now);
             return (node.regions.keys().next().copied().filter(|_| writer.is_missing()), 0);
@@ -95,15 +96,16 @@ impl Leases {
         self.fencing.is_relied_on_for(node.storage.id())
             || match node.process.holder().last_grant() {
                 Some(at) => self.term.leadership.lease_lengths().lasts(at, now),
-                None => now < self.term.leadership.old_leases_expired_at() && !self.is_on_hold(node, now),
+                None => now < self.term.leadership.old_leases_expired_at() && !node.process.is_held_back(),
             }
     }
 
     fn lease_status(&self, node: &Node, region: RegionId, now: BootTime) -> LeaseStatus {
         if node.regions.lacks_data_of(region)
+            || node.regions.awaits_drop(region)
             || node.regions.failure(region).is_some()
             || self.recovery.is_held(node, region)
-            || self.is_on_hold(node, now)
+            || node.process.is_held_back()
         {
             LeaseStatus::Down
         } else if node.regions.is_withheld(&region) {

@@ -1,9 +1,10 @@
 //! The regions that are routed to a node, and their leases.
 //!
-//! Only the holder of the [`LeaseKey`] grants, withholds or releases a lease. Two rules hold without a decision of
-//! its own: a region whose data is in another storage is withheld, and a replaced route starts afresh.
+//! Only the holder of the [`LeaseKey`] grants, withholds or releases a lease. Three rules hold without a decision of
+//! its own: a region whose data is in another storage is withheld, so is one of a held keyspace, and a replaced route starts afresh.
 
 mod failures;
+mod holds;
 mod moves;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,12 +42,14 @@ pub struct Regions {
     watched: Sparse<BTreeMap<RegionId, Option<Report>>>,
     move_errors: Sparse<BTreeMap<RegionId, String>>,
     without_data: Sparse<BTreeSet<RegionId>>,
+    /// The regions of held keyspaces, each with whether it stays withheld after the hold.
+    held: Sparse<BTreeMap<RegionId, bool>>,
     /// Regions created in this term that had never been granted when last checked.
     unwritten: Sparse<BTreeSet<RegionId>>,
     failures: Sparse<BTreeMap<RegionId, RegionFailure>>,
     taken_over: Sparse<BTreeMap<RegionId, NodeKey>>,
     /// One region stands in for all that are in transition, because a timestamp per region would cost memory.
-    in_transition: Option<(RegionId, BootTime)>,
+    in_transition: Option<Box<(RegionId, BootTime)>>,
 }
 
 impl Deref for Regions {
@@ -101,11 +104,14 @@ impl Regions {
     /// Removes a route, and all that was known of its region.
     pub(super) fn remove(&mut self, region: RegionId) {
         self.routes.remove(&region);
+        if self.awaits_drop(region) {
+            self.held.remove(&region);
+        }
         self.start_afresh(region);
     }
 
     fn start_afresh(&mut self, region: RegionId) {
-        self.routes.release(&region);
+        self.set_withheld(region, false);
         self.without_data.remove(&region);
         self.unwritten.remove(&region);
         self.failures.remove(&region);
@@ -130,7 +136,7 @@ impl Regions {
         self.start_afresh(region);
         if self.get(&region).is_some_and(|route| failures::is_on_other_storage(route, storage)) {
             self.without_data.insert(region);
-            self.routes.withhold(region);
+            self.set_withheld(region, true);
         }
         self.resend_openings();
     }
@@ -224,13 +230,13 @@ impl Regions {
 
     /// Stops the grants of a region.
     pub(crate) fn withhold(&mut self, _: &LeaseKey, region: RegionId) {
-        self.routes.withhold(region);
+        self.set_withheld(region, true);
     }
 
     /// Resumes the grants of a region, unless the node lacks its data or has given it up.
     pub(crate) fn release(&mut self, _: &LeaseKey, region: RegionId) {
         if !self.lacks_data_of(region) && self.given_up(region).is_none() {
-            self.routes.release(&region);
+            self.set_withheld(region, false);
         }
     }
 }

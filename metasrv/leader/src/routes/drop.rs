@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use metasrv_core::catalog;
-use metasrv_core::id::{Epoch, NodeKey, RegionId};
+use metasrv_core::dropped::DroppedLease;
+use metasrv_core::id::{Epoch, Incarnation, NodeKey, RegionId};
 use metasrv_store::schema::event;
 use metasrv_store::schema::region::Region;
 use metasrv_store::store::Change;
@@ -13,9 +14,21 @@ use metasrv_store::store::fenced::{CommitError, Write};
 use super::{RelocateError, Routes};
 use crate::channels::LeaderRequest;
 
+/// A process that may still write to dropped regions.
+#[derive(Debug)]
+pub struct LastWriter {
+    pub(crate) node: NodeKey,
+    pub(crate) process: Incarnation,
+    /// The regions, each with the highest epoch under which the process may hold it.
+    pub(crate) regions: Vec<(RegionId, Epoch)>,
+    pub(crate) lease: DroppedLease,
+    /// Whether the storage rejects the process once another one has opened the regions.
+    pub(crate) is_fenced: bool,
+}
+
 impl Routes {
     /// Atomically deletes the routes of up to one batch of regions. `why` is recorded in the
-    /// history.
+    /// history. Returns the processes that led the regions.
     ///
     /// The next heartbeat response instructs each node to close its dropped regions. With fencing, the
     /// storage rejects the last writers before this function returns.
@@ -27,7 +40,7 @@ impl Routes {
         &self,
         regions: &[(NodeKey, RegionId, Epoch)],
         why: &str,
-    ) -> Result<(), RelocateError> {
+    ) -> Result<Vec<LastWriter>, RelocateError> {
         let serial = self.counter.lock().await;
         let mut writes = Vec::with_capacity(regions.len().saturating_add(1));
         for (node, region, at) in regions {
@@ -58,19 +71,28 @@ impl Routes {
             }
         }
         let (mut to_fence, mut to_record) = (Vec::new(), Vec::new());
+        let mut writers: BTreeMap<NodeKey, LastWriter> = BTreeMap::new();
         for (node, region, epoch) in regions {
             if let Some(mut entry) = self.nodes.get_mut(node) {
                 if entry.regions.get(region).is_some_and(|route| route.range().is_none()) {
                     let entry_of_drop = catalog::Entry::RegionDropped(*region, catalog::drop_epoch(*epoch));
                     to_record.push((*node, *region, entry_of_drop));
                 }
-                if self.fencing.is_storage_fenced(&entry)
-                    && *entry.storage_of(*region) == **entry.storage.id()
-                {
+                // A merged-away region is stopped and fenced only when its neighbour takes over its keys, which may
+                // not have happened yet.
+                let merged = entry.regions.get(region).and_then(Region::merged_source);
+                let is_fenced = self.fencing.is_storage_fenced(&entry);
+                if let Some(process) = entry.process.current() {
+                    let grant_wait = self.term.leadership.lease_lengths().grant_wait();
+                    let lease = DroppedLease::new(entry.process.holder().last_grant(), grant_wait);
+                    let new = LastWriter { node: *node, process, regions: Vec::new(), lease, is_fenced };
+                    let writer = writers.entry(*node).or_insert(new);
+                    // A heartbeat may have renewed this region since the node's previous one was removed.
+                    writer.lease = DroppedLease { has_stopped: entry.is_dead(), ..lease };
+                    writer.regions.extend(std::iter::once(*region).chain(merged).map(|it| (it, *epoch)));
+                }
+                if is_fenced && *entry.storage_of(*region) == **entry.storage.id() {
                     to_fence.push((*node, *region, *epoch));
-                    // A merged-away region is fenced only when its neighbour takes over its keys, which may
-                    // not have happened yet.
-                    let merged = entry.regions.get(region).and_then(Region::merged_source);
                     let merged = merged.filter(|_| {
                         metasrv_core::guard::enabled(metasrv_core::guard::Rule::DropFencesSource)
                     });
@@ -82,14 +104,19 @@ impl Routes {
             tracing::info!(term = %self.term.number(), %region, %node, %epoch, why, "region dropped");
         }
         drop(serial);
+        self.fence_dropped(to_fence).await;
+        self.record_drops(to_record.into_iter()).await;
+        Ok(writers.into_values().collect())
+    }
+
+    /// Has the storages reject the last writers of dropped regions, if a datanode of each is connected.
+    pub(crate) async fn fence_dropped(&self, to_fence: Vec<(NodeKey, RegionId, Epoch)>) {
         if !to_fence.is_empty()
             && let Err(error) =
                 self.term.control.request(|reply| LeaderRequest::FenceDropped(to_fence, reply)).await
         {
             tracing::warn!(%error, "failed to fence dropped regions, so their last writers may still write");
         }
-        self.record_drops(to_record.into_iter()).await;
-        Ok(())
     }
 
     /// Adds entries to the catalogs of the storages that hold these regions. Without its entry, a recovery brings a

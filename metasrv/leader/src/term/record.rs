@@ -1,8 +1,9 @@
-//! Keeps the term's stored record: publishes a reserved term, and provides the record for a resignation.
+//! Keeps the term's stored record: publishes a reserved term, tells whether drops are complete, and provides the record for a resignation.
 
 use std::time::Duration;
 
 use metasrv_base::clock::wall_clock_ms;
+use metasrv_core::dropped::must_record_drop;
 use metasrv_core::id::Fence;
 use metasrv_proto::admin::{CandidateRecord, TermRecord};
 use metasrv_store::schema::record;
@@ -57,6 +58,35 @@ impl TermWriter {
             },
         ];
         let revision = self.commit(writes).await?;
+        *own = OwnTermRecord { record, revision };
+        Ok(())
+    }
+
+    /// Stores that a holder of a dropped keyspace may have a lease. Call this before the routes are deleted.
+    pub(crate) async fn record_incomplete_drop(&self) -> Result<(), CommitError> {
+        let mut own = self.term_revision.lock().await;
+        if must_record_drop(own.record.drops_are_complete) {
+            self.record_drops(&mut own, false).await
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Stores that no holder of a dropped keyspace has a lease, so that the next leader holds no new keyspace.
+    pub(crate) async fn record_complete_drops(&self) -> Result<(), CommitError> {
+        let mut own = self.term_revision.lock().await;
+        // A resignation compares the revision of the record.
+        let is_due = !own.record.drops_are_complete && !self.leadership.is_handing_over();
+        if is_due { self.record_drops(&mut own, true).await } else { Ok(()) }
+    }
+
+    async fn record_drops(
+        &self,
+        own: &mut OwnTermRecord,
+        drops_are_complete: bool,
+    ) -> Result<(), CommitError> {
+        let record = TermRecord { drops_are_complete, ..own.record.clone() };
+        let revision = self.commit(vec![self.term_record_write(&record, own.revision)]).await?;
         *own = OwnTermRecord { record, revision };
         Ok(())
     }

@@ -1,12 +1,13 @@
 //! Explains why regions have no writer: first the faults of their datanodes, then the obstacles to moving
 //! them. `docs/runbook.md` lists the codes and their cures.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_base::conditions::Kind;
 use metasrv_base::fault_table::Situation;
-use metasrv_base::format::{format_count, format_duration};
+use metasrv_base::format::{format_count, format_duration, format_list};
 use metasrv_core::detector::Health;
 use metasrv_core::failover_brake::BrakeDecision;
 use metasrv_core::health_verdict::Contact;
@@ -51,7 +52,8 @@ pub fn for_regions(
         held_pools: BTreeSet::new(),
         holds_exited: !failover_holds(cx, None, true, now).is_empty(),
         is_held: false,
-        awaits_old_leases: false,
+        awaits_old_leases: None,
+        held_keyspaces: BTreeMap::new(),
         faults: Vec::new(),
         targets: TargetSearch::default(),
         quarantined: QuarantinedRegions::default(),
@@ -62,23 +64,56 @@ pub fn for_regions(
             diagnosis.examine(&key, &node, region);
         }
     }
+    let drops = std::mem::take(&mut diagnosis.held_keyspaces).into_iter().take(MAX_FAULTS);
+    let drops = drops.map(|(name, id)| drop_pending(&cx.leader, &name, id, now));
     let Diagnosis { mut faults, held_pools, is_held, awaits_old_leases, targets, quarantined, .. } =
         diagnosis;
     faults.sort_by_key(|fault| matches!(fault.kind, FaultKind::EvacuationHeld { .. }));
     let holds = failover_holds(cx, cx.pools.worst(|pool| held_pools.contains(pool)), false, now);
     let holds = holds.into_iter().filter(|_| is_held);
     let faults = quarantined.into_cause(now).into_iter().chain(faults.into_iter().map(Fault::into_cause));
-    let wait = awaits_old_leases.then(|| unrecorded_leases(&cx.leader, now));
-    faults.chain(wait).chain(holds).chain(targets.into_causes()).collect()
+    let wait = awaits_old_leases.map(|storage| unrecorded_leases(&cx.leader, &storage, now));
+    faults.chain(wait).chain(drops).chain(holds).chain(targets.into_causes()).collect()
 }
 
-fn unrecorded_leases(leader: &Leader, now: BootTime) -> Cause {
-    let left = format_duration(leader.leadership().unrecorded_leases_remaining(now));
-    let text = format!(
-        "the metadata was restored, and earlier leases that it does not record may last another {left}"
-    );
+fn unrecorded_leases(leader: &Leader, storage: &Arc<str>, now: BootTime) -> Cause {
+    let hold = leader.leadership().hold();
+    let left = format_duration(hold.remaining(now));
+    let absent: Vec<_> =
+        hold.absentees(storage, MAX_NAMED_ABSENTEES, now).iter().map(|node| node.id).collect();
+    let unchecked = "the replicas have restarted, and cannot rule out a rollback of the metadata";
+    let text = if hold.is_for_rollback(now) {
+        format!(
+            "the metadata was restored, or may have been. Earlier leases that it lacks may last another {left}"
+        )
+    } else if absent.is_empty() {
+        format!("{unchecked}. Earlier leases may last another {left}")
+    } else {
+        format!("{unchecked} until datanode {} returns, or for another {left}", format_list(absent))
+    };
     Situation::UnrecordedLeases.cause(text, &[])
 }
+
+fn drop_pending(leader: &Leader, name: &str, id: u64, now: BootTime) -> Cause {
+    let wait = leader.keyspaces().drop_wait(name, id, now);
+    let ids: Vec<_> = wait.nodes.iter().map(|node| node.id).collect();
+    let what = match wait.nodes.first() {
+        Some(node) => {
+            format!(
+                "for {} to stop serving the dropped keyspace of that name",
+                name_nodes(node.cluster, &ids)
+            )
+        }
+        None => "for earlier leases, because an earlier leader may have dropped a keyspace of that name"
+            .to_owned(),
+    };
+    let limit =
+        wait.left.map(|left| format!(". That takes at most {}", format_duration(left))).unwrap_or_default();
+    Situation::DropPending.cause(format!("keyspace {name} waits {what}{limit}"), &[])
+}
+
+/// Maximum number of absent datanodes that a cause names.
+const MAX_NAMED_ABSENTEES: usize = 5;
 
 /// The findings of one diagnosis so far.
 struct Diagnosis<'a> {
@@ -91,8 +126,10 @@ struct Diagnosis<'a> {
     holds_exited: bool,
     /// Whether a hold keeps one of the examined regions from moving.
     is_held: bool,
-    /// Whether one of the examined regions waits for leases that the store does not record.
-    awaits_old_leases: bool,
+    /// The storage of an examined region that waits for leases which the store may not record.
+    awaits_old_leases: Option<Arc<str>>,
+    /// The names and ids of the keyspaces that wait for the holders of dropped ones.
+    held_keyspaces: BTreeMap<String, u64>,
     faults: Vec<Fault>,
     targets: TargetSearch,
     quarantined: QuarantinedRegions,
@@ -105,8 +142,12 @@ impl Diagnosis<'_> {
         self.quarantined.collect(&cx.leader, node, regions, now);
         let fault = if cx.leader.nodes().contact(node, now) != Contact::Heard {
             self.restart(key, node, region).unwrap_or_else(|| self.absence(key, node, region))
-        } else if cx.leader.leases().is_on_hold(node, now) {
-            self.awaits_old_leases = true;
+        } else if node.process.is_held_back() {
+            self.awaits_old_leases = Some(Arc::clone(node.storage.id()));
+            return;
+        } else if let Some(route) = node.regions.get(&region).filter(|_| node.regions.awaits_drop(region)) {
+            let keyspace = route.group().zip(route.range());
+            self.held_keyspaces.extend(keyspace.map(|(name, range)| (name.to_string(), range.keyspace_id())));
             return;
         } else if node.regions.get(&region).is_some_and(|route| route.awaits_recovery()) {
             restore_fault(&cx.leader, key, region)

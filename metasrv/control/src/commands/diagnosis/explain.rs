@@ -241,6 +241,11 @@ fn describe_lease(
             "{name} may not open the region until the storage or an operator confirms its restored route"
         );
     }
+    if entry.regions.awaits_drop(region) {
+        return format!(
+            "{name} may not open the region until the holders of a dropped keyspace have stopped"
+        );
+    }
     if entry.regions.is_withheld(&region) {
         return format!(
             "{name} holds the region under epoch {epoch}, but its lease is not renewed because it is moving"

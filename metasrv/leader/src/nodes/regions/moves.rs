@@ -18,8 +18,11 @@ impl Regions {
         move_errors: &BTreeMap<RegionId, String>,
         /// The regions that the node received by failover and has not opened yet, each with its previous node.
         taken_over: &BTreeMap<RegionId, NodeKey>,
-        /// One region that is opening or moving, and when that was first observed.
-        in_transition: Option<(RegionId, BootTime)>,
+    }
+
+    /// Returns one region that is opening or moving, and when that was first observed.
+    pub fn in_transition(&self) -> Option<(RegionId, BootTime)> {
+        self.in_transition.as_deref().copied()
     }
 
     pub(in crate::nodes) fn keep_open(&mut self, region: RegionId, is_kept: bool) {
@@ -84,8 +87,8 @@ impl Regions {
 
     /// Records which region is opening or moving now. The time is kept while the region stays the same.
     pub(crate) fn record_transition(&mut self, region: Option<RegionId>, now: BootTime) {
-        if self.in_transition.map(|(known, _)| known) != region {
-            self.in_transition = region.map(|region| (region, now));
+        if self.in_transition().map(|(known, _)| known) != region {
+            self.in_transition = region.map(|region| Box::new((region, now)));
         }
     }
 }
