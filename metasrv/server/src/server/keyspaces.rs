@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use metasrv_base::actor;
 use metasrv_base::authorization::peer;
+use metasrv_base::conditions::Kind;
 use metasrv_base::format::unknown_name;
 use metasrv_control::ActiveLeader;
 use metasrv_core::id::ClusterId;
@@ -63,6 +64,12 @@ impl KeyspacesService {
         grpc_status::check_followers(&self.shared, new.settings.as_ref().map_or(0, |it| it.followers))?;
         let leader = grpc_status::require_leader(&self.shared)?;
         grpc_status::require_support(&self.shared, |member| member.knows_ranges, "cannot read keyspaces")?;
+        if let Some(dispute) = self.shared.installations.dispute() {
+            return Err(Status::failed_precondition(format!(
+                "{dispute}. {}",
+                Kind::InstallationMissing.remedy()
+            )));
+        }
         if by_sidecar {
             self.check_creation_by_sidecar(&leader, &new)?;
         }
@@ -86,12 +93,7 @@ impl KeyspacesService {
         let recovery =
             leader.recovery().status().pending.as_ref().map(|_| "a recovery is running".to_owned());
         let absence = (!is_connected).then(|| format!("no sidecar of keyspace {} is connected", new.name));
-        self.shared
-            .installations
-            .dispute()
-            .or(recovery)
-            .or(absence)
-            .map_or(Ok(()), |why| Err(Status::failed_precondition(why)))
+        recovery.or(absence).map_or(Ok(()), |why| Err(Status::failed_precondition(why)))
     }
 
     async fn handle_drop(&self, request: DropKeyspaceRequest) -> Result<DropKeyspaceResponse, Status> {
