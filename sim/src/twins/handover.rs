@@ -56,11 +56,12 @@ pub(super) fn of_datanodes(world: &mut World) -> Step {
     start_twin(world, "tm0")?;
     let (loser, taker) = if world.chance(0.7) { (Site::Main, Site::Twin) } else { (Site::Twin, Site::Main) };
     let ids = &NODES[..world.random.random_range(1..=2)];
+    // A restarted datanode waits for its earlier lease. With this head start, it serves before the other site fails over.
+    ids.iter().for_each(|id| world.kill(&taker.host(format!("d{id}"))));
+    world.pause(1_000..1_800)?;
     for id in ids {
-        world.kill(&taker.host(format!("d{id}")));
         world.start(&loser.host(format!("d{id}")), Role::Datanode(taker, *id));
     }
-    // The new process gets its regions only after its predecessor's leases.
     world.sleep(world.timing.region_lease + SLACK)?;
     for id in ids {
         world.start(&loser.host(format!("x{id}")), Role::Datanode(loser, *id));

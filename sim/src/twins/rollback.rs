@@ -8,6 +8,7 @@ use std::time::Duration;
 use rand::RngExt as _;
 
 use super::clients::{self, Command};
+use super::node::Node;
 use super::steps::{NODES, SLACK};
 use super::world::{OPERATOR, Role, World};
 use super::{KEYS, NAMES, Site, Step};
@@ -79,6 +80,9 @@ impl Case {
         for _ in 0..world.random.random_range(1..=5) {
             self.change(world)?;
             if world.chance(0.3) { world.pause(0..100) } else { world.pause(100..3_000) }?;
+        }
+        if self.absent.is_empty() && world.chance(0.6) {
+            self.strand_a_lease(world)?;
         }
         let (wanted, latest) = (world.keyspaces(Site::Main), world.sites[&Site::Main].etcd.revision());
         let revision = match world.random.random_range(0..10) {
@@ -154,6 +158,22 @@ impl Case {
             }
         };
         world.order(Site::Main, commands);
+        Ok(())
+    }
+
+    /// Moves a region, and cuts its new holder off as soon as it has the lease. Random changes seldom end that way.
+    fn strand_a_lease(&mut self, world: &mut World) -> Step {
+        let (region, route) = world.pick(&world.routes(Site::Main));
+        let to = if route.node_id == 2 { 3 } else { 2 };
+        world.order(Site::Main, [Command::Migrate { region, to }]);
+        world.wait(2 * SLACK, |world| {
+            let holds = |node: &Node| node.id == to && node.leases().iter().any(|it| it.region.0 == region);
+            (!world.nodes().any(holds)).then(String::new)
+        })?;
+        if self.evidence == Evidence::Witness || world.chance(0.5) {
+            world.sleep(2 * world.timing.heartbeat_interval)?;
+        }
+        self.cut_off(world, &format!("d{to}"));
         Ok(())
     }
 
