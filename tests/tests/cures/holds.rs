@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use super::screen::{Screen, diagnose, kill, quick, recovers, shell, start};
 
 pub async fn the_holder_of_a_dropped_keyspace_stops(code: CauseCode) {
-    let mut cluster = quick().timing("5s", "30s", "200ms").datanodes(2).start().await;
+    let mut cluster = Cluster::builder().etcd(0).timing("5s", "30s", "200ms").datanodes(2).start().await;
     cluster.connected(&[1, 2]).await;
     shell(&cluster, "metactl keyspace create orders --hash --regions 1 --wait").await;
     let holder =
