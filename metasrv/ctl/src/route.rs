@@ -353,6 +353,7 @@ mod tests {
 
     fn route() -> Route {
         Route {
+            identity: metasrv_client::Identity::UNKNOWN,
             region_id: 7,
             node_id: 2,
             node_addr: "n2:1".into(),
