@@ -172,6 +172,26 @@ impl Etcd {
         self.ready().await;
     }
 
+    /// Copies the data of all members as a snapshot of their disks would, for [`Etcd::roll_back`]. The members must be running.
+    pub fn back_up(&self) {
+        (0..self.members.len()).for_each(|index| self.pause_member(index));
+        for data in (0..self.members.len()).map(|index| self.data_directory(index)) {
+            copy_directory(&data, &data.with_extension("backup"));
+        }
+        (0..self.members.len()).for_each(|index| self.resume_member(index));
+    }
+
+    /// Kills all members, and starts them again with the data of the last [`Etcd::back_up`].
+    pub async fn roll_back(&mut self) {
+        (0..self.members.len()).for_each(|index| self.kill_member(index));
+        for index in 0..self.members.len() {
+            let data = self.data_directory(index);
+            copy_directory(&data.with_extension("backup"), &data);
+            self.start_member(index);
+        }
+        self.ready().await;
+    }
+
     /// Kills a member; its data stays.
     pub fn kill_member(&mut self, index: usize) {
         if let Some(process) = self.members[index].process.take() {
@@ -200,4 +220,13 @@ impl Etcd {
     fn signal(&self, index: usize, signal: Signal) {
         self.process(index).signal(signal);
     }
+}
+
+/// Replaces the directory `to` with a copy of `from`.
+fn copy_directory(from: &Path, to: &Path) {
+    if to.exists() {
+        std::fs::remove_dir_all(to).expect("the directory can be removed");
+    }
+    let copied = std::process::Command::new("cp").args(["-a", "--sparse=always"]).args([from, to]).status();
+    assert!(copied.is_ok_and(|status| status.success()), "cannot copy {}", from.display());
 }

@@ -98,6 +98,10 @@ async fn a_restore_adopts_the_ranges_of_the_storage() {
     healthy(&cluster).await;
 
     restore(&mut cluster).await;
+    let status = reports(&cluster, "restore_unconfirmed").await;
+    assert!(status.code == 10 && status.data.contains("1 region created after the snapshot"), "{status:?}");
+    let confirmed = run(&cluster, "snapshot confirm -o json").await.json();
+    assert_eq!(confirmed["warnings"].as_array().unwrap().len(), 1, "{confirmed}");
     healthy(&cluster).await;
     for key in ["ann", "gil", "tom"] {
         assert_eq!(get(&cluster, key).await.as_deref(), Some("new"), "{key}");
@@ -107,11 +111,6 @@ async fn a_restore_adopts_the_ranges_of_the_storage() {
         let history = run(&cluster, &format!("history region {} -o json", region.region_id)).await.rows();
         assert_eq!(history.last().unwrap()["epoch"], region.epoch, "{history:?}");
     }
-    assert!(
-        reports(&cluster, "restore_unconfirmed").await.data.contains("1 region created after the snapshot")
-    );
-    let confirmed = run(&cluster, "snapshot confirm -o json").await.json();
-    assert_eq!(confirmed["warnings"].as_array().unwrap().len(), 1, "{confirmed}");
     assert!(!run(&cluster, "status -o json").await.data.contains("restore_unconfirmed"));
 
     put(&cluster, "tom", "newest").await;

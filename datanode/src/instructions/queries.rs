@@ -65,7 +65,7 @@ pub(crate) async fn answer_query(
         }
         Action::UseCatalog(query) if query.add.is_empty() => {
             let outcome = |catalog| vec![RegionOutcome { catalog, ..RegionOutcome::default() }];
-            (0, list_catalog(server).await.map(outcome))
+            (0, list_catalog_for(server, installation).await.map(outcome))
         }
         Action::UseCatalog(query) => {
             let add = run_with_timeout(
@@ -124,6 +124,18 @@ pub(crate) async fn list_catalog(server: &dyn RegionServer) -> Result<Vec<String
         return Err(RegionError::new(format!(
             "the catalog has {count} entries, more than one reply can hold"
         )));
+    }
+    Ok(entries)
+}
+
+/// Like [`list_catalog`], for a leader of `installation`. The list shows a storage of another installation as unbound, so
+/// that the leader does not take its regions for its own.
+async fn list_catalog_for(server: &dyn RegionServer, installation: u64) -> Result<Vec<String>, RegionError> {
+    let mut entries = list_catalog(server).await?;
+    let read = catalog(server)?.installation();
+    let bound = run_with_timeout(LIST_TIMEOUT, "the read of the storage's installation", read).await?;
+    if bound != 0 && installation != 0 && bound != installation {
+        entries.push(UNBOUND.to_owned());
     }
     Ok(entries)
 }

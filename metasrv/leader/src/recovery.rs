@@ -1,14 +1,16 @@
-//! The state of a recovery after a restore: the stored recovery record, and the
+//! The state of a recovery after a restore or a rollback: the stored recovery record, and the
 //! regions that are on hold.
 //!
 //! The recovery itself runs in `metasrv/control/src/monitors/recovery.rs`.
 
+mod id_checks;
+mod rollbacks;
 mod storage_changes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use metasrv_core::id::{Epoch, RegionId};
+use metasrv_core::id::RegionId;
 use metasrv_proto::admin::{RecoveryRecord, StoredEvent};
 use metasrv_store::schema::record::{self, Versioned};
 use metasrv_store::store::fenced::{CommitError, Write};
@@ -17,6 +19,9 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::nodes::{Node, NodeTable};
 use crate::term::TermHandles;
+
+pub use id_checks::IdCheck;
+pub use rollbacks::RollbackEvidence;
 
 /// The result of the last comparison of the restored routes with the datanodes' storage.
 #[derive(Default)]
@@ -33,27 +38,42 @@ pub struct RecoveryStatus {
     pub is_complete: bool,
     /// Regions whose storage lacks the state that they have served, each with the datanode's error.
     pub behind: BTreeMap<RegionId, String>,
-    /// Regions of keyspaces that have this higher epoch in their storage or on their datanode.
-    pub ahead: BTreeMap<RegionId, Epoch>,
     /// Whether the recovery has new work, so that its next round must start now.
     pub is_round_wanted: bool,
+    /// The signs that the store was rolled back.
+    pub rollback: RollbackEvidence,
+    /// The checks of storages for unknown region ids, by storage id.
+    pub id_checks: BTreeMap<Arc<str>, IdCheck>,
+    /// Whether a new region waits for a check that has not begun.
+    pub is_check_wanted: bool,
 }
 
 /// The recovery record, and the status of the recovery in this term.
 pub struct Recovery {
     status: Mutex<RecoveryStatus>,
+    inherited_region_id: u64,
     term: TermHandles,
     nodes: Arc<NodeTable>,
 }
 
 impl Recovery {
-    pub(crate) fn new(term: &TermHandles, nodes: &Arc<NodeTable>) -> Recovery {
-        Recovery { status: Mutex::default(), term: term.clone(), nodes: Arc::clone(nodes) }
+    pub(crate) fn new(term: &TermHandles, nodes: &Arc<NodeTable>, inherited_region_id: u64) -> Recovery {
+        Recovery {
+            status: Mutex::default(),
+            inherited_region_id,
+            term: term.clone(),
+            nodes: Arc::clone(nodes),
+        }
     }
 
     /// Locks the recovery status. Do not access the node table while the guard is held.
     pub fn status(&self) -> MutexGuard<'_, RecoveryStatus> {
         self.status.lock()
+    }
+
+    readers! {
+        /// The last region id that the store had issued when this term began.
+        inherited_region_id: u64,
     }
 
     /// Returns whether a region of this node waits for an operator. The node must close it: a copy from before the restore

@@ -73,9 +73,19 @@ pub async fn list(
     mailbox: &HeartbeatMailbox,
     node: &NodeKey,
 ) -> Result<StorageListing, String> {
+    list_after(leader, mailbox, node, 0).await
+}
+
+/// Like [`list`], for the regions whose ids are above `after`.
+pub async fn list_after(
+    leader: &Leader,
+    mailbox: &HeartbeatMailbox,
+    node: &NodeKey,
+    after: u64,
+) -> Result<StorageListing, String> {
     let mut listing = StorageListing::new();
     loop {
-        let after_region_id = listing.keys().next_back().map_or(0, |last| last.0);
+        let after_region_id = listing.keys().next_back().map_or(after, |last| last.0);
         let action = instruction::Action::ListStoredRegions(ListStoredRegions { after_region_id });
         let page = call(leader, mailbox, node, ("list_stored_regions", LIST_TIMEOUT), Some(action)).await?;
         if !add_page(&mut listing, page).map_err(|why| format!("{node:#} {why}"))? {

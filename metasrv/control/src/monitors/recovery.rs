@@ -1,5 +1,5 @@
 //! Compares the routes of keyspaces with their storages before any of those regions is opened: after a restore,
-//! and for the plans that `rebuild.rs` carries out.
+//! after a rollback (`rollback.rs`), and for the plans that `rebuild.rs` carries out.
 //!
 //! A restore marks each such route with the snapshot's epoch, and a marked region is never opened. For each
 //! storage the leader then:
@@ -13,15 +13,16 @@
 //! routes of a storage that no datanode can list.
 //!
 //! The marks are the only progress that is stored, so the next leader starts again at step 1. One listing is
-//! enough: a region accepts writes for keys that it took over only after a lease, and no lease was granted
-//! since the restore began.
+//! enough: a region accepts writes for keys that it took over only after it has recorded its range and got a lease, and a
+//! marked route gets no lease.
 
 mod access;
-mod catch_up;
+mod id_checks;
 pub mod plan;
 pub mod rebuild;
 mod reroute;
 mod reshape;
+mod rollback;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -43,7 +44,7 @@ use tokio::sync::Mutex;
 use crate::context::Context;
 use crate::context::storage_calls::{self, StorageListing};
 use crate::context::tasks::Tasks;
-use access::{StorageAccess, storage_states};
+use access::{StorageAccess, StorageStates, storage_states};
 use metasrv_leader::mailbox::HeartbeatMailbox;
 use metasrv_leader::{ControlError, Leader, Reply, answer};
 use reshape::{Evidence, MarkedRoute};
@@ -84,11 +85,12 @@ pub struct RecoveryMonitor {
     /// The running round. Its result is the time until the next one.
     rounds: Tasks<Option<Duration>>,
     confirmations: Tasks<()>,
+    id_checks: id_checks::IdChecker,
 }
 
 #[derive(Default)]
 struct RecoveryProgress {
-    /// No route is marked. Only a restore or a plan adds marks, so the routes need no further scan.
+    /// No route is marked. Only a restore, a rollback or a plan adds marks, so the routes need no further scan.
     is_released: bool,
     failed_fences: u32,
     /// The time until which regions that this leader has marked may have leases.
@@ -99,6 +101,7 @@ impl RecoveryMonitor {
     /// Starts a round if one is due.
     pub fn tick(&mut self, cx: &Context, now: BootTime) {
         self.confirmations.take_results();
+        self.id_checks.tick(cx, now);
         if let Some(next) = self.rounds.take_results().pop() {
             (self.due_at, self.is_running) = (next.map_or(BootTime::MAX, |wait| now + wait), false);
         }
@@ -135,20 +138,24 @@ async fn run_round(
         Some(record) => record,
         None => rebuild::first_record(leader).await,
     };
+    if rollback::raise(leader, &mut record).await? {
+        progress.is_released = false;
+        progress.leased_until = leader.clock().now() + leader.leadership().lease_lengths().grant_wait();
+    }
     let states = storage_states(leader, mailbox);
-    let mut failure = catch_up::run(leader, mailbox, &states, &mut record).await.err();
     if record.value.rebuild.is_some() {
         progress.is_released = false;
         if !rebuild::prepare(leader, mailbox, &states, &mut record, &mut progress.leased_until).await? {
             return Ok(Some(PENDING_INTERVAL));
         }
     } else {
-        leader.recovery().status().pending = None;
+        report_pending(leader, &states, &record.value);
         reroute::adopt_copies(leader, &states, &record.value).await.map_err(|error| error.to_string())?;
     }
     let mut marked = if progress.is_released { BTreeMap::new() } else { reshape::marked_routes(leader) };
+    rollback::record_doubts(leader, &mut record, !marked.is_empty()).await?;
     if record.revision == 0 && marked.is_empty() {
-        return failure.map_or(Ok(None), Err);
+        return Ok(None);
     }
     // A scan can miss a route that moves between two nodes, so one empty scan at the start of a term is not
     // trusted.
@@ -161,23 +168,32 @@ async fn run_round(
         status.held.retain(|region, _| ids.contains(region));
     }
     let is_early = listened < IDLE_INTERVAL.saturating_mul(6);
-    let mut next = IDLE_INTERVAL;
+    let (mut next, mut failure, is_rolled_back) = (IDLE_INTERVAL, None, record.value.is_rolled_back);
+    let is_leased =
+        leader.clock().now() < progress.leased_until.max(leader.leadership().old_leases_expired_at());
     for (storage, state) in &states {
         let routes = marked.remove(storage).unwrap_or_default();
-        let compared = &record.value.compared_storages;
-        let is_compared = compared.len() >= MAX_STORAGES || compared.iter().any(|id| **id == **storage);
+        let is_compared = is_compared(&record.value, storage);
         // The datanodes that are still missing may come back on a copy of the bucket, and outvote this one.
-        let may_be_replaced = !is_compared && state.is_bucket && state.is_awaited && is_early;
+        let may_be_replaced =
+            !is_rolled_back && !is_compared && state.is_bucket && state.is_awaited && is_early;
+        // The regions had leases until they were marked, and the comparison may give their keys to others.
+        let has_writers = |fences: bool| {
+            is_rolled_back && is_leased && !(fences && leader.fencing().is_relied_on_for(storage))
+        };
         let mut comparison = StorageComparison { leader, mailbox, storage, record: &mut record };
         let result = match state.access {
             _ if routes.is_empty() && is_compared => continue,
-            StorageAccess::Lists { node, fences } if !may_be_replaced => {
+            StorageAccess::Lists { node, fences }
+                if !may_be_replaced && (routes.is_empty() || !has_writers(fences)) =>
+            {
                 comparison.compare((node, fences), routes, progress).await
             }
             StorageAccess::CannotList | StorageAccess::Sidecars if routes.is_empty() => continue,
-            StorageAccess::CannotList => comparison.hold_unlisted(routes).await,
+            StorageAccess::CannotList if !is_rolled_back => comparison.hold_unlisted(routes).await,
+            StorageAccess::CannotList if !state.is_reporting => comparison.judge_unlisted(routes).await,
             StorageAccess::Sidecars => comparison.release_unlisted(routes).await,
-            StorageAccess::Lists { .. } | StorageAccess::Awaited => {
+            StorageAccess::Lists { .. } | StorageAccess::CannotList | StorageAccess::Awaited => {
                 marked.insert(Arc::clone(storage), routes);
                 continue;
             }
@@ -191,7 +207,23 @@ async fn run_round(
         failure = rebuild::finish(leader, &mut record).await.err();
         next = next.min(RETRY_INTERVAL);
     }
+    if record.value.rebuild.is_none() && report_pending(leader, &states, &record.value) {
+        next = next.min(RETRY_INTERVAL);
+    }
     failure.map_or(Ok(Some(next)), Err)
+}
+
+fn is_compared(record: &RecoveryRecord, storage: &str) -> bool {
+    record.compared_storages.len() >= MAX_STORAGES || record.compared_storages.iter().any(|id| id == storage)
+}
+
+/// Shows the recovery from a rollback as pending while a storage that can be listed may have lost regions. Returns whether
+/// it is pending.
+fn report_pending(leader: &Leader, states: &StorageStates, record: &RecoveryRecord) -> bool {
+    let is_pending = record.is_rolled_back
+        && states.iter().any(|(id, state)| state.lister().is_some() && !is_compared(record, id));
+    leader.recovery().status().pending = is_pending.then(|| rollback::PENDING.to_owned());
+    is_pending
 }
 
 /// The comparison of one storage with the restored routes.
@@ -222,6 +254,7 @@ impl StorageComparison<'_> {
             has_stray: listing
                 .iter()
                 .any(|(id, it)| id.0 > record.saved_region_id && it.stored_ranges.is_empty()),
+            is_rolled_back: record.is_rolled_back,
             is_confirmed: &|route| {
                 record.rebuild.as_ref().is_some_and(|it| rebuild::covers(it, storage, route))
             },
@@ -230,17 +263,24 @@ impl StorageComparison<'_> {
         let mut outcome = outcome.map_err(|error| error.to_string())?;
         let (ended, orphans) = self.unrouted_regions(&listing, &catalog, &keyspaces);
         if is_new && !orphans.is_empty() {
+            let origin = match is_confirmed {
+                true => "",
+                false if self.record.value.is_rolled_back => {
+                    " created after the state to which the store was rolled back,"
+                }
+                false => " created after the snapshot,",
+            };
             warnings.push(format!(
-                "storage {} has {}{} with no route to their data: {}. {RECOVER_ADVICE}",
+                "storage {} has {}{origin} with no route to their data: {}{}. {RECOVER_ADVICE}",
                 self.storage,
                 format_count(orphans.len(), "region"),
-                if is_confirmed { "" } else { " created after the snapshot," },
                 format_list(orphans.iter().take(10)),
+                name_keyspaces(&listing, &catalog, &orphans),
             ));
         }
         if fences && enabled(Rule::RestoreFencesRegions) {
-            let regions: Vec<RegionId> =
-                ended.into_iter().chain(orphans.into_iter().filter(|_| is_new)).collect();
+            let orphans = orphans.into_iter().filter(|id| is_new && !reroute::is_routed(leader, *id));
+            let regions: Vec<RegionId> = ended.into_iter().chain(orphans).collect();
             let failed = storage_calls::fence(leader, mailbox, &node, &regions, outcome.next_epoch()).await?;
             if let Some((region, error)) = failed.first_key_value().filter(|_| is_new) {
                 let what = format!(
@@ -284,6 +324,14 @@ impl StorageComparison<'_> {
         self.hold(routes.into_iter().map(explain).collect(), Epoch(0)).await
     }
 
+    /// After a rollback, holds the keyspaces that may have lost a split, and serves the others.
+    async fn judge_unlisted(&self, routes: Vec<MarkedRoute>) -> Result<(), String> {
+        let (suspects, others) =
+            rollback::divide_unlisted(self.leader, &self.record.value, self.storage, routes);
+        self.hold_unlisted(suspects).await?;
+        reshape::release_unchecked(self.leader, self.mailbox, others).await.map_err(|error| error.to_string())
+    }
+
     /// Serves the snapshot's ranges, on a storage in which regions have no data.
     async fn release_unlisted(&mut self, routes: Vec<MarkedRoute>) -> Result<(), String> {
         self.record_compared(Vec::new()).await?;
@@ -306,7 +354,7 @@ impl StorageComparison<'_> {
         }
         let dropped = plan::dropped_regions(listing, &Index::new(catalog));
         let (mut ended, mut orphans) = (Vec::new(), Vec::new());
-        for (id, stored) in listing.iter().filter(|(id, _)| !routed.contains(id)) {
+        for (id, stored) in listing {
             let newest = stored.stored_ranges.iter().max_by_key(|range| range.epoch);
             let keyspace = newest.and_then(|newest| Some(newest.range.as_ref()?.keyspace_id));
             // The take-over of a merge raises the epoch of the region that ends, and records no range for it.
@@ -318,6 +366,12 @@ impl StorageComparison<'_> {
                 && (id.0 <= floor_region_id || !catalog.is_empty())
                 && !dropped.contains(id);
             let list = match keyspace {
+                // The id was issued again while the storage had no datanode.
+                Some(keyspace) if is_later && routed.contains(id) && !known.contains(&keyspace) => {
+                    orphans.push(*id);
+                    continue;
+                }
+                _ if routed.contains(id) => continue,
                 Some(keyspace) if keyspaces.contains(&keyspace) && !is_fenced => &mut ended,
                 Some(keyspace) if known.contains(&keyspace) => continue,
                 _ if is_later && (keyspace.is_some() || stored.unrecorded_writes) => &mut orphans,
@@ -348,6 +402,18 @@ impl StorageComparison<'_> {
             .write_recovery(self.record, value, Vec::new())
             .await
             .map_err(|error| error.to_string())
+    }
+}
+
+/// Names the keyspaces of stored regions, as the end of a sentence. Returns an empty text if the catalog names none.
+fn name_keyspaces(listing: &StorageListing, catalog: &[String], regions: &[RegionId]) -> String {
+    let (catalog, regions) = (Index::new(catalog), BTreeSet::from_iter(regions));
+    let ranges = plan::ranges(listing).filter(|(id, ..)| regions.contains(id));
+    let names: BTreeSet<&String> = ranges.flat_map(|(.., range)| catalog.names(range.keyspace_id)).collect();
+    match names.len() {
+        0 => String::new(),
+        1 => format!(", of keyspace {}", format_list(names)),
+        _ => format!(", of the keyspaces {}", format_list(names.into_iter().take(10))),
     }
 }
 

@@ -114,6 +114,7 @@ impl Procedure for SplitRun {
                 ..piece.clone()
             };
             check_take_over(&leader, &mailbox, &right_part, None).await?;
+            leader.routes().wait_for_unused_ids(&[piece.node].into()).await?;
             let (region, epoch) = leader.routes().split_region(&piece, &key, by, &reason).await?;
             notify_node(&leader, &mailbox, &piece, &[piece.region, region], epoch);
             Ok(Receipt { id, region, epoch, key, ..Receipt::default() })

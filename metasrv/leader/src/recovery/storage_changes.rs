@@ -1,24 +1,21 @@
-//! Notices a storage that is not the one the routes expect: an older copy, a newer one, or another storage.
+//! Notices a storage that is not the one the routes expect: an older copy, or another storage.
 //!
 //! | finding | source | result |
 //! | --- | --- | --- |
 //! | the storage lacks the state that a region has served | the datanode that opens the region | the region stays closed until an operator decides |
-//! | the storage has a higher epoch than the route | the datanode that opens or holds the region | the route catches up in one step |
 //! | a datanode came back with another storage | its handshake | the datanode is not ready |
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use metasrv_base::conditions::Kind;
-use metasrv_core::grant::Reported;
-use metasrv_core::id::{NodeKey, RegionId};
+use metasrv_core::id::RegionId;
 use metasrv_core::time::BootTime;
 
 use super::Recovery;
-use crate::channels::RegistrarRequest;
 use crate::nodes::{Node, name_storage};
 
-/// Maximum number of regions that are tracked as behind, and as ahead.
+/// Maximum number of regions that are tracked as behind.
 const MAX_TRACKED_REGIONS: usize = 10_000;
 
 impl Recovery {
@@ -27,43 +24,6 @@ impl Recovery {
         let behind = &mut self.status().behind;
         if behind.len() < MAX_TRACKED_REGIONS {
             behind.insert(region, why);
-        }
-    }
-
-    /// Brings routes up to the epochs that a node or its storage has. The store was rolled back then, and may also lack
-    /// splits and merges. So the recovery compares a keyspace's ranges first, if the storage can be listed.
-    pub(crate) fn catch_up(&self, node: &NodeKey, entry: &mut Node, ahead: Vec<Reported>) {
-        let (ranged, plain): (Vec<Reported>, Vec<Reported>) = ahead.into_iter().partition(|it| {
-            entry.process.abilities().lists_stored_regions
-                && entry.regions.get(&it.region).is_some_and(|it| it.range().is_some())
-        });
-        if !ranged.is_empty() {
-            let mut recovery = self.status();
-            let room = MAX_TRACKED_REGIONS.saturating_sub(recovery.ahead.len());
-            recovery.ahead.extend(ranged.into_iter().take(room).map(|it| (it.region, it.epoch)));
-            recovery.is_round_wanted = true;
-            self.term.control.wake();
-        }
-        self.raise_above(node, entry, plain);
-    }
-
-    /// Requests route epochs above those in `ahead`.
-    pub fn request_epoch_raise(&self, node: &NodeKey, ahead: Vec<Reported>) {
-        if let Some(mut entry) = self.nodes.get_mut(node) {
-            self.raise_above(node, &mut entry, ahead);
-        }
-    }
-
-    fn raise_above(&self, node: &NodeKey, entry: &mut Node, ahead: Vec<Reported>) {
-        if ahead.is_empty() || entry.process.is_recording() {
-            return;
-        }
-        tracing::warn!(
-            term = %self.term.number(), %node, regions = ahead.len(),
-            "datanode holds regions with higher epochs than their routes, so the store was rolled back; raising the epochs"
-        );
-        if self.term.registrar.try_send(RegistrarRequest::RaiseAbove { node: *node, held: ahead }).is_ok() {
-            entry.process.begin_recording();
         }
     }
 

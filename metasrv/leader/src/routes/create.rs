@@ -6,12 +6,13 @@
 //! | not connected | no, because it could not open them |
 //! | suspect, lost, cordoned, draining, restarting, impaired, or without room | no |
 //! | known to the previous leader, not reconnected yet, and not yet suspect | creation waits for it |
+//! | on a storage whose check for unknown region ids fails | only if no other storage has a datanode. Creation waits for the check |
 //! | any other | as [`metasrv_core::placement`] decides: a group's regions spread over zones, hosts and nodes, then the lowest load wins |
 //!
 //! If no datanode can take a region, the error lists each candidate with the most serious rule that excludes
 //! it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -88,8 +89,16 @@ impl Routes {
         wanted: &NewRegions<'_>,
     ) -> Result<BTreeMap<NodeKey, Vec<Reported>>, CreateError> {
         self.wait_for_known_nodes(pushers, wanted).await;
-        let mut sequence = self.counter.lock().await;
-        let nodes = self.place_regions(pushers, wanted).await?;
+        let mut targets = BTreeSet::new();
+        let (mut sequence, nodes) = loop {
+            self.wait_for_unused_ids(&targets).await?;
+            let sequence = self.counter.lock().await;
+            let nodes = self.place_regions(pushers, wanted).await?;
+            targets = nodes.iter().copied().collect();
+            if self.recovery.id_obstacle(sequence.last, &targets).is_none() {
+                break (sequence, nodes);
+            }
+        };
         let count = wanted.count;
         let about =
             self.with_pin(Arc::new(RouteAttributes::new(wanted.reason, wanted.group)), wanted.on.is_some());
@@ -312,6 +321,10 @@ impl Routes {
         let mut dedicated = DedicatedStorages::new(wanted.group);
         candidates.iter().for_each(|it| dedicated.add_node(&it.keyspaces, &it.storage));
         candidates.retain(|it| dedicated.admits(&it.storage));
+        let is_checkable = |it: &Candidate| !self.recovery.is_check_failing(&it.storage);
+        if candidates.iter().any(is_checkable) {
+            candidates.retain(is_checkable);
+        }
         admit_last_resorts(&mut candidates);
         let mut chosen = Vec::new();
         if wanted.followers > 0 {

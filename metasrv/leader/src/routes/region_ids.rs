@@ -1,5 +1,9 @@
 //! The counter from which the leader allocates region ids.
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use metasrv_core::id::NodeKey;
 use metasrv_proto::admin::CounterRecord;
 use metasrv_store::schema::keys::Keys;
 use metasrv_store::schema::record;
@@ -7,6 +11,13 @@ use metasrv_store::store::fenced::{CommitError, Write};
 use metasrv_store::store::{Change, Record};
 
 use super::Routes;
+use crate::channels::ControlError;
+
+/// Time for which new regions wait for the check of their storage. A check that finds nothing takes two requests.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Interval at which waiting regions test whether the check has finished.
+const CHECK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The stored counter of region ids.
 #[derive(Clone, Copy, Debug)]
@@ -37,6 +48,27 @@ impl Routes {
     /// Returns the last region id that was allocated.
     pub async fn last_region_id(&self) -> u64 {
         self.counter.lock().await.last
+    }
+
+    /// Waits until the counter is above every id that the storages and the datanodes are known to have. Call this before
+    /// you issue ids for regions on `targets`.
+    ///
+    /// # Errors
+    /// The storage of a target cannot be checked, or the term has ended.
+    pub async fn wait_for_unused_ids(&self, targets: &BTreeSet<NodeKey>) -> Result<(), ControlError> {
+        let deadline = self.term.now() + CHECK_TIMEOUT;
+        loop {
+            let foreign = self.recovery.status().rollback.foreign_region_id;
+            let last = self.reserve_region_ids(foreign, 0).await?;
+            let Some(why) = self.recovery.id_obstacle(last, targets) else { return Ok(()) };
+            if !self.term.leadership.leads(self.term.now()) {
+                return Err(ControlError::NotLeading);
+            }
+            if self.term.now() >= deadline {
+                return Err(ControlError::Refused(format!("{why}. Fix that, and repeat the command")));
+            }
+            tokio::time::sleep(CHECK_POLL_INTERVAL).await;
+        }
     }
 
     /// Refreshes the region id counter after an external write changed it or created a region. The counter

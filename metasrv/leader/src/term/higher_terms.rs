@@ -13,17 +13,17 @@
 //!
 //! The restore also rolled back the region id counter by an unknown amount: only the datanodes know the
 //! regions created since the backup. The same transaction therefore raises that counter by the restore margin
-//! (`metasrv_store::snapshot::floors`).
+//! (`metasrv_store::snapshot::floors`). It also stores the proof of the rollback, on which the next leader acts.
 
 use std::sync::atomic::Ordering;
 
 use metasrv_core::id::Term;
-use metasrv_proto::admin::CounterRecord;
+use metasrv_proto::admin::{CounterRecord, RecoveryRecord};
 use metasrv_store::schema::record;
 use metasrv_store::schema::terms::{StoredTerms, TermsError};
-use metasrv_store::snapshot::floors::region_id_floor;
+use metasrv_store::snapshot::floors::after_rollback;
 use metasrv_store::store::fenced::{CommitError, Write};
-use metasrv_store::store::{Change, StoreError};
+use metasrv_store::store::{Change, Record, StoreError};
 
 use super::writer::TermWriter;
 use crate::channels::RegistrarRequest;
@@ -105,19 +105,31 @@ impl TermWriter {
         let mut writes: Vec<_> = stored.raise_counter(seen).into_iter().collect();
         writes.extend(stored.delete_obsolete_spares(seen));
         writes.extend(stored.delete_obsolete_records(seen));
-        writes.push(self.region_counter_raise().await.map_err(CommitError::Refused)?);
+        writes.extend(self.rollback_writes(seen).await.map_err(CommitError::Refused)?);
         self.commit(writes).await.map(drop)
     }
 
-    /// Returns the write that raises the region id counter above any id that may have been allocated before
-    /// the store was rolled back.
-    async fn region_counter_raise(&self) -> Result<Write, StoreError> {
+    /// Returns the writes that store the proof of the rollback, and raise the region id counter above any id that
+    /// may have been allocated before.
+    async fn rollback_writes(&self, seen: Term) -> Result<[Write; 2], StoreError> {
         let key = self.keys.region_sequence();
         let found = self.fenced.reader().get(&key).await?;
         let decoded = found.as_ref().map(record::decode::<CounterRecord>).transpose();
         let counted = decoded.map_err(|error| StoreError::Corrupt { why: error.to_string() })?;
-        let value = region_id_floor(counted.map_or(0, |counter| counter.value));
-        let change = Change::Put { key, value: record::encode(&CounterRecord { value }) };
-        Ok(Write { change, expected_mod_revision: found.map_or(0, |found| found.mod_revision) })
+        let last = counted.map_or(0, |counter| counter.value);
+        let stored = self.fenced.reader().get(&self.keys.recovery()).await?;
+        let earlier =
+            stored.as_ref().map(|stored| record::decode::<RecoveryRecord>(stored).unwrap_or_default());
+        let recovery =
+            after_rollback(earlier.as_ref(), last, last, &format!("a datanode has seen term {seen}"));
+        let counter = CounterRecord { value: recovery.floor_region_id };
+        let put = |key, value, found: Option<Record>| Write {
+            change: Change::Put { key, value },
+            expected_mod_revision: found.map_or(0, |found| found.mod_revision),
+        };
+        Ok([
+            put(key, record::encode(&counter), found),
+            put(self.keys.recovery(), record::encode(&recovery), stored),
+        ])
     }
 }

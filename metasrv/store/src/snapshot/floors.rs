@@ -22,7 +22,7 @@
 //! are never compared.
 
 use metasrv_core::procedure::ProcedureId;
-use metasrv_proto::admin::{CounterRecord, RestoreFloors};
+use metasrv_proto::admin::{CounterRecord, RecoveryRecord, RestoreFloors};
 
 use super::{decode, decode_route};
 use crate::schema::keys::Keys;
@@ -46,6 +46,29 @@ const MAX_REGION_ID: u64 = 1 << 53;
 /// is never below `last`.
 pub fn region_id_floor(last: u64) -> u64 {
     last.max(last.saturating_add(REGION_ID_MARGIN).min(MAX_REGION_ID))
+}
+
+/// Returns whether a counter can have issued this region id.
+pub fn is_possible_region_id(id: u64) -> bool {
+    id < MAX_REGION_ID
+}
+
+/// Returns the recovery record for a store that `proof` shows to be rolled back. The ids up to `saved` were issued before
+/// the lost history began, and `last` is the highest known one.
+pub fn after_rollback(
+    earlier: Option<&RecoveryRecord>,
+    saved: u64,
+    last: u64,
+    proof: &str,
+) -> RecoveryRecord {
+    RecoveryRecord {
+        // A storage that was absent so far may still have regions that the earlier restore or rollback has lost.
+        saved_region_id: earlier.map_or(saved, |earlier| earlier.saved_region_id.min(saved)),
+        floor_region_id: region_id_floor(last),
+        compared_storages: Vec::new(),
+        rollback_proof: proof.to_owned(),
+        ..earlier.cloned().unwrap_or_default()
+    }
 }
 
 /// Returns an epoch above any that a region may have had, if `highest` is the highest known one.

@@ -14,4 +14,5 @@ mod overload;
 mod pools;
 mod quarantine;
 mod restore;
+mod rollback;
 mod world;

@@ -30,6 +30,8 @@ pub struct StorageState {
     pub live: usize,
     /// Whether a datanode of the storage has not connected to this leader yet.
     pub is_awaited: bool,
+    /// Whether a datanode of the storage has connected, but may not have listed its open regions yet.
+    pub is_reporting: bool,
     pub is_bucket: bool,
     /// Whether the datanode in `access` can use the storage's catalog.
     pub has_catalog: bool,
@@ -77,6 +79,7 @@ pub fn storage_states(leader: &Leader, mailbox: &HeartbeatMailbox) -> StorageSta
         }
         (known.has_catalog, known.access) = (known.has_catalog, known.access).max((info.has_catalog, access));
         known.live = known.live.saturating_add(1);
+        known.is_reporting |= entry.liveness.heartbeat_count() <= 2;
         known.is_bucket |= info.is_bucket;
         if known.location < info.location {
             known.location.clone_from(&info.location);

@@ -16,7 +16,7 @@ use std::time::Duration;
 use metasrv_base::clock::wall_clock_ms;
 use metasrv_base::event_kind::EventKind;
 use metasrv_base::format::{format_count, format_duration};
-use metasrv_core::id::{Epoch, NodeKey, RegionId, Term};
+use metasrv_core::id::{Epoch, NodeKey, RegionId};
 use metasrv_core::placement::{Group, Needs, Placer};
 use metasrv_core::time::BootTime;
 use metasrv_leader::mailbox::HeartbeatMailbox;
@@ -44,7 +44,7 @@ const CONNECT_TIME: Duration = Duration::from_secs(3);
 /// Attempts to store a plan while a round changes the record.
 const STORE_ATTEMPTS: u32 = 5;
 
-/// Returns whether an operator has confirmed the plan. A plan that only catches up has no such consent.
+/// Returns whether the plan has work that an operator has confirmed.
 pub fn is_confirmed(rebuild: &Rebuild) -> bool {
     !(rebuild.keyspaces.is_empty() && rebuild.region_ids.is_empty() && rebuild.adoptions.is_empty())
 }
@@ -75,8 +75,11 @@ pub async fn recover(
     let unreadable = |error| ControlError::Refused(format!("cannot read the store: {error}"));
     let listened = leader.nodes().silence_clock().elapsed(leader.clock().now());
     tokio::time::sleep(CONNECT_TIME.saturating_sub(listened)).await;
+    // After a rollback, the record is written before the counter is raised.
+    let last = leader.routes().last_region_id().await;
     let stored = leader.recovery().read_recovery().await.map_err(unreadable)?;
-    let complete_region_id = if stored.is_none() { leader.routes().last_region_id().await } else { 0 };
+    let is_complete = stored.is_none() && leader.recovery().status().rollback.proof.is_none();
+    let complete_region_id = if is_complete { last } else { 0 };
     let states = storage_states(leader, mailbox);
     let known = Metadata { complete_region_id, ..read_metadata(leader, &states) };
     let able = states.iter().filter(|(_, state)| state.has_catalog && state.lister().is_some());
@@ -202,7 +205,7 @@ async fn record_drops(
 }
 
 /// Adds `new` to the stored plan, and starts a round.
-pub(super) async fn store(
+async fn store(
     leader: &Leader,
     record: &mut Versioned<RecoveryRecord>,
     mut new: Rebuild,
@@ -214,7 +217,6 @@ pub(super) async fn store(
         new.keyspaces = earlier.keyspaces.into_iter().chain(new.keyspaces).collect();
         if !earlier.is_marked {
             new.adoptions = earlier.adoptions.into_iter().chain(new.adoptions).collect();
-            new.ahead_keyspace_ids.extend(earlier.ahead_keyspace_ids);
             new.region_ids = BTreeSet::from_iter(earlier.region_ids.into_iter().chain(new.region_ids))
                 .into_iter()
                 .collect();
@@ -252,7 +254,7 @@ pub(super) async fn prepare(
     let contents =
         list(leader, mailbox, states, rebuild.storages.iter().map(String::as_str).collect()).await?;
     let marked = mark(leader, states, &contents, &rebuild).await;
-    if !(rebuild.adoptions.is_empty() && rebuild.ahead_keyspace_ids.is_empty()) {
+    if !rebuild.adoptions.is_empty() {
         *leased_until = leader.clock().now() + leader.leadership().lease_lengths().grant_wait();
     }
     marked.map_err(|error| error.to_string())?;
@@ -299,7 +301,6 @@ async fn mark(
         leader.routes().reserve_region_ids(region_id_floor(last), 0).await?;
     }
     reroute::adopt(leader, &rebuild.adoptions, epoch).await?;
-    reroute::mark_keyspaces(leader, &rebuild.ahead_keyspace_ids).await?;
     let stored = plan::stored_keyspaces(contents);
     for (id, name) in
         rebuild.keyspaces.iter().filter(|(id, _)| !leader.keyspaces().ready_keyspaces().contains_key(id))
@@ -327,8 +328,6 @@ async fn mark(
             leader.routes().edit_routes(&edits, edits.iter().map(created).collect()).await?;
         }
     }
-    // The id of a keyspace begins with the term that created it, and no later keyspace may get the same id.
-    stored.keys().next_back().iter().for_each(|id| leader.writer().observe_term(Term(**id >> u32::BITS)));
     Ok(())
 }
 

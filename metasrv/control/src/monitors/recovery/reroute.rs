@@ -3,16 +3,21 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use metasrv_core::guard::Safeguard;
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_leader::{Leader, Node, RelocateError, RouteEdit};
 use metasrv_proto::admin::RecoveryRecord;
 use metasrv_store::schema::event;
 use metasrv_store::schema::region::{Region, SharedAttributes};
+use metasrv_store::store::fenced::CommitError;
 
 use super::access::StorageStates;
 
 /// The mark of a route that yields to whatever the storage has. No range is recorded under a lower epoch.
 pub const ANY_EPOCH: Epoch = Epoch(1);
+
+/// Maximum number of passes over the routes after a rollback.
+const MAX_PASSES: u32 = 100;
 
 /// Returns the id of the storage that holds a route's data.
 pub fn storage_of<'a>(node: &'a Node, route: &'a Region) -> &'a Arc<str> {
@@ -74,13 +79,30 @@ pub async fn adopt(
     .await
 }
 
-/// Marks the routes of these keyspaces as a restore does.
-pub async fn mark_keyspaces(leader: &Leader, keyspaces: &[u64]) -> Result<(), RelocateError> {
-    change_routes(leader, Epoch(0), "the storage has newer ranges than the routes", |_, route, common| {
-        let is_wanted = keyspaces.contains(&route.range()?.keyspace_id()) && !route.awaits_recovery();
-        is_wanted.then_some(SharedAttributes { restored: route.epoch, ..common })
-    })
-    .await
+/// Raises every route to the epoch `floor`, and marks those of keyspaces as a restore does.
+pub async fn raise_and_mark(leader: &Leader, floor: Epoch) -> Result<(), RelocateError> {
+    let change = |_: &Node, route: &Region, common: SharedAttributes| {
+        // Restarts and failovers since the rollback may have raised the route's own epoch above that of a lost split.
+        let range_epoch = route.range_epoch();
+        let mark = if Safeguard::RollbackComparesRanges.is_enabled() { range_epoch } else { route.epoch };
+        let restored =
+            if route.range().is_none() || route.awaits_recovery() { common.restored } else { mark };
+        (route.epoch < floor).then_some(SharedAttributes { restored, range_epoch, ..common })
+    };
+    let mut passes = 1;
+    loop {
+        let result = change_routes(leader, floor, "the store was rolled back", change).await;
+        // A pass can miss a route that moves meanwhile, or conflict with its move.
+        let is_left =
+            || leader.nodes().iter().any(|entry| entry.regions.values().any(|route| route.epoch < floor));
+        match result {
+            Ok(()) if passes < MAX_PASSES && is_left() => {}
+            Err(RelocateError::Moved(_) | RelocateError::Commit(CommitError::Conflict { .. }))
+                if passes < MAX_PASSES => {}
+            result => return result,
+        }
+        passes += 1;
+    }
 }
 
 /// After a snapshot restore, moves the routes of a storage to a copy of it that has more live datanodes. The routes keep
@@ -90,7 +112,7 @@ pub async fn adopt_copies(
     states: &StorageStates,
     record: &RecoveryRecord,
 ) -> Result<(), RelocateError> {
-    if record.floor_region_id == record.saved_region_id {
+    if record.is_rolled_back || record.floor_region_id == record.saved_region_id {
         return Ok(());
     }
     let mut best: BTreeMap<&str, (usize, &Arc<str>)> = BTreeMap::new();

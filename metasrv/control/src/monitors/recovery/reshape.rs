@@ -44,9 +44,11 @@ impl MarkedRoute {
         format!("{} in keyspace {}", describe_range(&self.range), self.keyspace())
     }
 
-    fn candidate(&self, listing: &StorageListing) -> Candidate {
+    fn candidate(&self, Evidence { listing, is_rolled_back, .. }: &Evidence<'_>) -> Candidate {
         let about = &self.region.attributes;
-        let has_opened = about.served.is_some() || about.takes_over.is_none();
+        // The route of an earlier release has no served state. But the leader that finds a rollback may itself have just
+        // created the region.
+        let has_opened = about.served.is_some() || (about.takes_over.is_none() && !is_rolled_back);
         let listed = listing.get(&self.id).map(|stored| Listed {
             epoch: Epoch(stored.storage_epoch),
             recorded: stored.stored_ranges.iter().map(|range| Epoch(range.epoch)).max(),
@@ -101,7 +103,7 @@ impl ReshapedRoutes {
 }
 
 /// Returns the recorded ranges by keyspace.
-pub fn stored_claims(listing: &StorageListing) -> BTreeMap<u64, Vec<Claim>> {
+fn stored_claims(listing: &StorageListing) -> BTreeMap<u64, Vec<Claim>> {
     let mut stored: BTreeMap<u64, Vec<Claim>> = BTreeMap::new();
     for (id, epoch, range) in ranges(listing).filter(|_| enabled(Rule::RestoreAdoptsRanges)) {
         stored.entry(range.keyspace_id).or_default().push(Claim::new(
@@ -118,6 +120,8 @@ pub struct Evidence<'a> {
     pub listing: &'a StorageListing,
     /// Whether the storage has a region without ranges that is newer than the snapshot. A split may have created it.
     pub has_stray: bool,
+    /// Whether a rollback has marked the routes.
+    pub is_rolled_back: bool,
     /// Returns whether an operator has agreed to serve what the storage has, so that the route is never held.
     pub is_confirmed: &'a (dyn Fn(&MarkedRoute) -> bool + Sync),
 }
@@ -215,7 +219,7 @@ async fn reshape_keyspace(
         }
         chosen.push(route);
     }
-    let candidates: Vec<Candidate> = chosen.iter().map(|route| route.candidate(evidence.listing)).collect();
+    let candidates: Vec<Candidate> = chosen.iter().map(|route| route.candidate(evidence)).collect();
     for (route, doubt) in chosen.into_iter().zip(doubts(&candidates, has_unknown_taker)) {
         match doubt.filter(|_| !(evidence.is_confirmed)(&route)) {
             Some(doubt) => {
@@ -363,17 +367,43 @@ pub async fn hold(
 pub async fn release(
     leader: &Leader,
     mailbox: &HeartbeatMailbox,
+    routes: Vec<MarkedRoute>,
+    epoch: Epoch,
+) -> Result<(), RelocateError> {
+    clear_marks(leader, mailbox, routes, epoch, |_, released| released).await
+}
+
+/// Like [`release`], for routes that nobody has checked. A storage that has newer ranges can still refuse them.
+pub async fn release_unchecked(
+    leader: &Leader,
+    mailbox: &HeartbeatMailbox,
+    routes: Vec<MarkedRoute>,
+) -> Result<(), RelocateError> {
+    clear_marks(leader, mailbox, routes, Epoch(0), |route, _| route.range_epoch()).await
+}
+
+/// `range_epoch` returns the range epoch of a route, given the epoch with which the route is released.
+async fn clear_marks(
+    leader: &Leader,
+    mailbox: &HeartbeatMailbox,
     mut routes: Vec<MarkedRoute>,
     epoch: Epoch,
+    range_epoch: fn(&Region, Epoch) -> Epoch,
 ) -> Result<(), RelocateError> {
     for batch in routes.chunks_mut(leader.writer().batch_size()) {
         let (mut edits, mut events) = (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()));
         let mut by_node: BTreeMap<NodeKey, Vec<Reported>> = BTreeMap::new();
         for route in batch {
-            route.change(|common| SharedAttributes { restored: Epoch(0), ..common });
             let epoch = epoch.max(route.region.epoch.next());
+            let range_epoch = range_epoch(&route.region, epoch);
+            route.change(|common| SharedAttributes { restored: Epoch(0), range_epoch, ..common });
             edits.push(route.edit(Some(route.region.with_epoch(epoch, 0))));
-            events.push(event::region_recovered(&route.node, route.id, epoch, "released after the restore"));
+            events.push(event::region_recovered(
+                &route.node,
+                route.id,
+                epoch,
+                "released after the comparison with the storage",
+            ));
             by_node.entry(route.node).or_default().push(Reported { region: route.id, epoch });
         }
         leader.routes().edit_routes(&edits, events).await?;
