@@ -451,7 +451,7 @@ async fn a_keyspace_that_is_newer_than_the_snapshot_is_neither_swept_nor_lost() 
     let counts =
         ["deleted region", "`metactl recover` brings it back"].map(|part| swept.data.matches(part).count());
     assert!(swept.code == 0 && counts == [1, 2] && swept.said.contains("is damaged"), "{swept:?}");
-    site.status(0, &["metactl recover"]).await;
+    site.status(10, &["metactl recover"]).await;
     site.recover("").await;
     newer.assert_intact(&site.cluster.addrs(), now()).await;
     assert_eq!(site.run("keyspace list -o json").await.rows().len(), 2);
