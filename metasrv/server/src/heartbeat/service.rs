@@ -292,7 +292,8 @@ impl HeartbeatService {
         let revision = standing.map_or(0, |standing| standing.revision);
         let leader = match leading {
             Some(_) => self.shared.view.borrow().own_addr.clone(),
-            None => other.map(|other| other.addr),
+            // A copy of etcd has the original's election keys at first. Only the lineage keeps a client from that leader.
+            None => other.filter(|_| identity.lineage != 0).map(|other| other.addr),
         };
         Ok(Response::new(AskLeaderResponse {
             header: Some(header),
