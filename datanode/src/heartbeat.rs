@@ -10,4 +10,5 @@ pub(crate) mod shutdown;
 mod storage_checks;
 pub(crate) mod storage_offers;
 pub(crate) mod task;
+mod testimony;
 mod udp_renewal;

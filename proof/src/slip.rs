@@ -126,4 +126,6 @@ slips! {
     WaitsForSetting = "a leader waits only for the configured length of its own leases",
     ResignationLowersRecord = "a resignation writes the configured length of leases to the term's record",
     GrantsAfterOlderRestore = "a leader grants at once after a restore that has waited only for the configured lease",
+    HoldRenewsLapsedLease = "a leader that suspects a rollback renews a lease that has lapsed",
+    HoldIsNotInherited = "a leader ignores that its predecessor still suspected a rollback",
 }

@@ -31,7 +31,10 @@ const FILES: [&str; 16] = [
 
 /// Fields that are boxed because many or all steady-state heartbeats omit them. Inline, they would make every request
 /// 800 bytes to move, of which about 100 are used.
-const BOXED_FIELDS: [&str; 7] = [
+const BOXED_FIELDS: [&str; 10] = [
+    ".greptime.v1.meta.HeartbeatRequest.stamp",
+    ".greptime.v1.meta.HeartbeatRequest.lease_report",
+    ".greptime.v1.meta.HeartbeatResponse.stamp",
     ".greptime.v1.meta.HeartbeatRequest.mailbox_message",
     ".greptime.v1.meta.HeartbeatRequest.info",
     ".greptime.v1.meta.HeartbeatRequest.directory_lock",
@@ -107,6 +110,7 @@ fn generate(out: &Path) -> Result<(), Box<dyn Error>> {
     std::fs::write(out.join("descriptor.bin"), descriptors.encode_to_vec())?;
     std::fs::write(out.join("shapes.rs"), shapes(&descriptors)?)?;
     let mut code = tonic_prost_build::configure().codec_path("crate::codec::QuietCodec").out_dir(out);
+    code = code.btree_map(".metasrv.v1.LastChangeRecord");
     code = code.btree_map(".metasrv.v1.Rebuild").btree_map(".metasrv.v1.RecoverRequest");
     for message in HASHED_MESSAGES {
         code = code.message_attribute(message, "#[derive(Eq, Hash)]");

@@ -12,6 +12,7 @@ mod crowds;
 mod guarantees;
 mod healing;
 mod mistakes;
+mod rollbacks;
 mod streams;
 mod supervision;
 mod transparency;

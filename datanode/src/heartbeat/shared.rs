@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 
 use crate::heartbeat::served::ServedReports;
 use crate::heartbeat::storage_offers::Rejection;
+use crate::heartbeat::testimony::Testimony;
 use crate::lease::alive_keeper::RegionAliveKeeper;
 use crate::response_handler::HandlerGroupExecutor;
 
@@ -40,6 +41,7 @@ pub(crate) struct HeartbeatState {
     /// The latest reason why a replica has not accepted this datanode's installation.
     pub(crate) rejection: Mutex<Option<Rejection>>,
     pub(crate) served: ServedReports,
+    pub(crate) testimony: Testimony,
     /// The application's values, which each heartbeat carries.
     pub(crate) extensions: Mutex<HashMap<String, Vec<u8>>>,
 }

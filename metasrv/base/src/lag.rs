@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use metasrv_core::id::Term;
 use metasrv_core::overload::{BEHIND, Lag};
+use metasrv_core::stamp::Stamp;
 use metasrv_core::time::BootTime;
 use metasrv_core::timing::usable_lease;
 use parking_lot::Mutex;
@@ -26,9 +27,11 @@ pub struct Lags {
     pub waiting_streams: usize,
     /// The latest lengthened lease that this replica knows of.
     pub long_lease: Option<LongLease>,
+    /// The last stamp of a leader that this replica knows, and a time at which that leader still led.
+    pub stamp: Option<(Stamp, Option<BootTime>)>,
 }
 
-/// A lease longer than the setting, which a leader was granting at some time. It outlives a rollback of the store.
+/// A lease longer than the setting, which a leader was granting at some time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LongLease {
     /// The term of that leader.

@@ -1,8 +1,11 @@
 //! Conversions between protobuf messages and metasrv's internal types.
 
+use std::time::Duration;
+
 use metasrv_core::id::{ClusterId, NodeId, NodeKey, Role, Term};
+use metasrv_core::stamp::Stamp;
 use metasrv_proto::PROTOCOL_VERSION;
-use metasrv_proto::admin::{Instruction, OpenRegions, RegionTarget, instruction};
+use metasrv_proto::admin::{self, Instruction, OpenRegions, RegionTarget, instruction};
 use metasrv_proto::meta::{self, RequestHeader};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
@@ -22,6 +25,19 @@ pub fn not_leader_status(message: impl Into<String>) -> Status {
     let mut status = Status::failed_precondition(message);
     status.metadata_mut().insert(NOT_LEADER_KEY, MetadataValue::from_static("true"));
     status
+}
+
+/// Converts a stamp to its message.
+pub fn encode_stamp(stamp: &Stamp) -> Box<admin::Stamp> {
+    let Stamp { term, began_at_ms, revision, wait } = *stamp;
+    let wait_ms = crate::clock::millis(wait);
+    Box::new(admin::Stamp { term: term.0, term_began_at_ms: began_at_ms, revision, wait_ms })
+}
+
+/// Converts a message to its stamp.
+pub fn decode_stamp(stamp: &admin::Stamp) -> Stamp {
+    let admin::Stamp { term, term_began_at_ms: began_at_ms, revision, wait_ms } = *stamp;
+    Stamp { term: Term(term), began_at_ms, revision, wait: Duration::from_millis(wait_ms) }
 }
 
 /// Returns whether a replica rejected a call because it does not lead.

@@ -3,6 +3,7 @@
 //! A heartbeat carries either the list of the node's regions or a digest of them.
 
 mod datagrams;
+mod hold;
 mod release;
 mod withholding;
 mod writers;
@@ -12,8 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_core::grant::{Decision, Reported};
-use metasrv_core::guard::Safeguard;
-use metasrv_core::id::{Epoch, Incarnation, NodeKey, RegionId};
+use metasrv_core::id::{Epoch, Incarnation, RegionId};
 use metasrv_core::node_regions::SetDecision;
 use metasrv_core::procedure::instruction::{HeldAs, OpenRegion};
 use metasrv_core::time::BootTime;
@@ -25,6 +25,7 @@ use crate::nodes::{LeaseKey, LockedNode, Node, NodeTable};
 use crate::openings::Opener;
 use crate::recovery::Recovery;
 use crate::term::TermHandles;
+use hold::Allowance;
 
 pub use datagrams::DatagramOutcome;
 pub use release::last_grant;
@@ -116,10 +117,20 @@ impl Leases {
         let marked: Vec<RegionId> = reported.extract_if(.., is_marked).map(|it| it.region).collect();
         let mut decision = entry.regions.grant_list(&self.key, reported, now);
         decision.close.extend(marked.into_iter().filter(|id| self.recovery.is_held(entry, *id)));
+        let has_strays = !decision.close.is_empty() || !decision.ahead.is_empty();
+        self.recovery.review_strays(node, entry, &decision.close, std::mem::take(&mut decision.ahead));
+        match self.allowance((node, entry), (has_strays, !decision.open.is_empty()), now) {
+            Allowance::Everything => {}
+            Allowance::AllBut(lapsed) => {
+                decision.renew.retain(|it| lapsed.binary_search(&it.region).is_err());
+                decision.open.clear();
+            }
+            Allowance::Nothing => (decision.renew, decision.open) = (Vec::new(), Vec::new()),
+        }
         if !decision.renew.is_empty() {
             entry.process.record_grant(&self.key, now);
         }
-        Some(self.complete(node, entry, decision, now))
+        Some(self.complete(entry, decision, now))
     }
 
     /// Renews leases for a process that reports a digest of its regions. `stats` covers either all its
@@ -142,16 +153,28 @@ impl Leases {
             }
         }
         let Some(now) = self.grant_time(entry, process) else { return SetGrant::Denied };
-        let Some(decision) = entry.regions.grant_set(&self.key, now) else {
+        let Some(mut decision) = entry.regions.grant_set(&self.key, now) else {
             return if set.complete { SetGrant::DigestMismatch } else { SetGrant::ListRequired };
         };
+        let has_strays = !decision.close.is_empty() || !decision.ahead.is_empty();
+        self.recovery.review_strays(node, entry, &decision.close, std::mem::take(&mut decision.ahead));
+        match self.allowance((node, entry), (has_strays, !decision.open.is_empty()), now) {
+            Allowance::Everything => {}
+            Allowance::AllBut(lapsed) => {
+                decision.except.extend(lapsed);
+                decision.except.sort_unstable();
+                decision.except.dedup();
+                decision.open.clear();
+            }
+            Allowance::Nothing => return SetGrant::Denied,
+        }
         if decision.renewed > 0 {
             entry.process.record_grant(&self.key, now);
         }
         let SetDecision { renewed: count, except, open, mut close, ahead, revision } = decision;
         let held = open.iter().map(|it| it.region).filter(|id| self.recovery.is_held(entry, *id));
         close.extend(held.filter(|id| entry.regions.holds(*id).is_some()));
-        let grant = self.complete(node, entry, Decision { renew: Vec::new(), open, close, ahead }, now);
+        let grant = self.complete(entry, Decision { renew: Vec::new(), open, close, ahead }, now);
         SetGrant::Renewed(SetRenewal { count, except, revision, grant })
     }
 
@@ -166,25 +189,14 @@ impl Leases {
     fn grant_time(&self, entry: &Node, process: Incarnation) -> Option<BootTime> {
         let now = self.term.now();
         let is_eligible = entry.process.is_eligible(process);
-        (self.term.leadership.leads(now) && is_eligible && !self.is_on_hold(entry, now)).then_some(now)
+        (self.term.leadership.leads(now) && is_eligible).then_some(now)
     }
 
-    /// Returns whether a datanode gets no leases, because another one may hold its regions under routes that the store has lost.
-    pub fn is_on_hold(&self, node: &Node, now: BootTime) -> bool {
-        !self.term.leadership.unrecorded_leases_remaining(now).is_zero()
-            && !self.fencing.is_storage_fenced(node)
-            && Safeguard::LostTermsHoldGrants.is_enabled()
-    }
-
-    /// Completes a decision with the regions that the node should open now, and the terms of its leases. Also requests an
-    /// epoch raise for regions that the node holds under a higher epoch than their routes.
-    fn complete(&self, node: &NodeKey, entry: &mut Node, decision: Decision, now: BootTime) -> ListGrant {
-        let Decision { renew: renewed, open, close: closeable, ahead } = decision;
+    /// Completes a decision with the regions that the node should open now, and the terms of its leases.
+    fn complete(&self, entry: &mut Node, decision: Decision, now: BootTime) -> ListGrant {
+        let Decision { renew: renewed, open, close: closeable, .. } = decision;
         let to_open =
             entry.regions.plan_openings(open, self.nodes.heartbeat_interval().saturating_mul(3), now);
-        if !ahead.is_empty() {
-            self.recovery.catch_up(node, entry, ahead);
-        }
         // This runs under the node's lock, so that `fencing off` sees every response that allows such writes.
         let until_refused = self.fencing.allows_writes_past_lease(entry.storage.id());
         entry.process.allow_past_lease(&self.key, until_refused);

@@ -1,6 +1,7 @@
 //! The term: the right to lead it, its writes to the store, and its end.
 
 mod higher_terms;
+mod hold;
 mod leadership;
 mod lease_length;
 mod old_leases;
@@ -20,6 +21,7 @@ use tokio::sync::mpsc;
 
 use crate::channels::{LoopHandle, RegistrarRequest};
 
+pub use hold::Hold;
 pub use leadership::Leadership;
 pub(crate) use leadership::OldLeasesExpiredAt;
 pub(crate) use record::MAX_BEGIN_ATTEMPTS;

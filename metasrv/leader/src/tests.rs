@@ -104,20 +104,16 @@ async fn many_nodes_are_recorded_and_one_with_a_meddled_record_holds_nobody_up()
 }
 
 #[tokio::test(start_paused = true)]
-async fn routes_that_were_set_back_are_raised_above_what_the_node_holds() {
+async fn a_node_that_is_ahead_of_its_routes_proves_a_rollback() {
     let store = Arc::new(MemoryStore::default());
     routes(&store, 1, 1..3).await;
     let (leader, _tasks) = lead(&store).await;
     assert_eq!(identify(&leader, 1, 7).await, ProcessStatus::Current);
     let granted = grant(&leader, &node(1), process(7), reported(1..3, 10)).unwrap();
     assert_eq!(granted.renewed, [], "renewed under an epoch that is not committed");
-    while leader.nodes().get(&node(1)).unwrap().process.is_recording() {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    let granted = grant(&leader, &node(1), process(7), reported(1..3, 10)).unwrap();
-    assert_eq!(granted.to_open, reported(1..3, 11));
-    let granted = grant(&leader, &node(1), process(7), reported(1..3, 11)).unwrap();
-    assert_eq!(granted.renewed, reported(1..3, 11));
+    assert!(leader.leadership().hold().is_for_rollback(leader.clock().now()));
+    let evidence = &leader.recovery().status().rollback;
+    assert!(evidence.proof.is_some() && evidence.epoch.0 == 10);
 }
 
 #[tokio::test(start_paused = true)]

@@ -130,10 +130,26 @@ pub async fn unrecorded_leases_expire(code: CauseCode) {
     let cluster = start(Cluster::builder().timing("5s", "2s", "500ms"), 2).await;
     let mut node = FakeNode::new(Identity::datanode(3));
     node.connect(&cluster.replicas[0].addr()).await.unwrap();
+    // No lease on a storage that fences is held back, so the region must be on this datanode.
+    cluster.create_regions(1, Some(3)).await;
     node.term = 500;
     // The term may end before the response.
     let _ = node.beat().await;
-    cluster.leader_after(500).await;
-    diagnose(&cluster, code, &["the metadata was restored", "without a command"]).await.offers_no_command();
-    recovers(&cluster).await;
+    let leader = cluster.leader_after(500).await;
+    node.connect(&cluster.replicas[leader.replica].addr()).await.unwrap();
+    let beats = async {
+        while node.beat().await.is_ok() {
+            tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+        }
+    };
+    let waits = async {
+        diagnose(&cluster, code, &["the metadata was restored", "without a command"])
+            .await
+            .offers_no_command();
+        recovers(&cluster).await;
+    };
+    tokio::select! {
+        () = beats => panic!("the stream has ended"),
+        () = waits => {}
+    }
 }

@@ -79,9 +79,8 @@ pub struct Restore {
     /// Restore the snapshot even if its records are inconsistent
     #[arg(long)]
     pub accept_findings: bool,
-    /// Minimum time to wait for old leases to expire. If the replicas last ran with a higher
-    /// etcd-lease-ttl or region-lease than the snapshot has, and will restart with a lower one, give that etcd-lease-ttl
-    /// plus four times that region-lease [default: the largest recorded etcd-lease-ttl plus four times region-lease]
+    /// Minimum time for which the next leader waits for old leases. Needed only if the last leader had a higher
+    /// region-lease than the snapshot and all restarted replicas, and none of its datanodes returns
     #[arg(long, value_name = "DURATION", value_parser = value::parse_age, default_value = "0s", hide_default_value = true)]
     pub wait: Duration,
     /// Skip the confirmation prompt

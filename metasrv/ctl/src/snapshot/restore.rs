@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use metasrv_base::actor::{self, Actor};
-use metasrv_base::clock::SystemClock;
 use metasrv_base::format::{format_count, format_list};
 use metasrv_report::text::{Timestamp, cell};
 use metasrv_settings::shell::quote_path;
@@ -22,9 +21,6 @@ use crate::exit::{Exit, Failure};
 use crate::output::{print, print_stderr, render_aligned, render_pairs, render_value};
 use crate::session;
 use crate::store::{self, IfMissing, OpenedStore};
-
-/// Interval between progress messages while the restore waits for old leases to expire.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The result of a completed restore. The JSON field names are stable.
 #[derive(Serialize)]
@@ -230,7 +226,6 @@ pub async fn restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Fail
         given_up: args.replace_installation,
         least_wait: args.wait,
         reason: &args.why.reason,
-        clock: &SystemClock,
         progress: &|progress| printer.print(progress),
     };
     let limit = global.timeout;
@@ -333,11 +328,6 @@ impl ProgressPrinter {
                 ((1, tenth), format!("writing: {done} of {of} batches"))
             }
             Progress::Verifying => ((2, 0), "verifying the restored records".to_owned()),
-            Progress::Waiting { left } => {
-                let (steps, seconds) =
-                    (left.as_secs().div_ceil(PROGRESS_INTERVAL.as_secs()), left.as_millis().div_ceil(1000));
-                ((3, steps), format!("waiting {seconds}s for earlier leases to expire"))
-            }
         };
         let mut last = self.0.lock();
         if *last != Some(now) {

@@ -55,7 +55,8 @@ impl Leases {
         if session.interval.is_zero() {
             return DatagramOutcome::Paused;
         }
-        let granted_at = self.grant_time(&entry, session.process);
+        let is_free = |now: &_| !entry.process.is_held_back() && !self.fencing.is_on_hold(&entry, *now);
+        let granted_at = self.grant_time(&entry, session.process).filter(is_free);
         let now = granted_at.unwrap_or_else(|| self.term.now());
         let next = (request.kind == Kind::Renewal).then_some(session.interval);
         entry.liveness.record_datagram(next, listening, now);

@@ -34,10 +34,11 @@ impl Leases {
 
     /// Collects the facts that decide whether a node may still be writing to a region.
     pub fn release_evidence(&self, node: &Node, region: RegionId) -> Evidence {
+        let unrecorded = self.term.leadership.hold().leased_until(node.storage.id(), self.term.now());
         Evidence {
             last_grant: last_grant(node, region),
             grant_wait: self.term.leadership.lease_lengths().grant_wait(),
-            old_leases_expired_at: self.term.leadership.old_leases_expired_at(),
+            old_leases_expired_at: self.term.leadership.old_leases_expired_at().max(unrecorded),
             certificate: node.process.exit_proof(),
             stopped: node.regions.given_up(region),
             fenced: None,

@@ -70,6 +70,11 @@ impl PastLeaseTracker {
         self.phase == Phase::Settled
     }
 
+    /// Returns whether the process is known to be able to write past its leases.
+    pub fn is_supported(&self) -> bool {
+        self.supported == Some(true)
+    }
+
     /// Returns whether the process stops writing when its leases expire, even while fencing is on.
     pub fn is_lease_bound(&self) -> bool {
         self.supported == Some(false)

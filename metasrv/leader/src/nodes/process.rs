@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use metasrv_core::failover::{ExitProof, Proof};
-use metasrv_core::id::Incarnation;
+use metasrv_core::id::{Incarnation, RegionId};
 use metasrv_core::incarnation::{AdmissionStatus, Directory, Holder, Holds};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{DirectoryLock, NodeRecord};
@@ -26,6 +26,19 @@ pub struct Abilities {
     pub takes_followers: bool,
 }
 
+/// The state of a process while the leader [holds back leases](metasrv_core::roll_call).
+#[derive(Default)]
+pub(crate) struct HoldState {
+    /// Whether the handshake had a stamp.
+    pub has_stamp: bool,
+    /// Whether the process has answered the roll call.
+    pub has_answered: bool,
+    /// The regions without a valid lease, as of the current heartbeat. `None` if it does not tell.
+    pub lapsed: Option<Vec<RegionId>>,
+    /// Whether the last response has left out a lease or an open.
+    pub is_held_back: bool,
+}
+
 /// Decides which process of a node may hold leases.
 #[derive(Default)]
 pub struct Process {
@@ -40,8 +53,15 @@ pub struct Process {
     has_declared: bool,
     directory_lock: Option<Box<DirectoryLock>>,
     record_revision: i64,
+    rare: Option<Box<RareState>>,
+}
+
+/// The state that most nodes never have.
+#[derive(Default)]
+struct RareState {
     /// The last process that was rejected because another one was serving under this node id.
-    rejected: Option<Box<Incarnation>>,
+    rejected: Option<Incarnation>,
+    hold: HoldState,
 }
 
 impl Process {
@@ -149,6 +169,7 @@ impl Process {
     /// Makes `process` the recorded one, after the store has committed it at `revision`.
     pub(super) fn admit(&mut self, process: Incarnation, lock: Option<DirectoryLock>, revision: i64) {
         self.holder.record(process);
+        self.end_hold();
         (self.record_revision, self.exit_proof, self.directory_lock) = (revision, None, lock.map(Box::new));
         (self.is_recording, self.is_leaving, self.writes_past_lease) = (false, false, false);
         (self.abilities.fences, self.past_lease) = (false, PastLeaseTracker::default());
@@ -162,7 +183,7 @@ impl Process {
 
     /// Records that `process` was refused as a duplicate. Returns whether that is its first refusal.
     pub(crate) fn reject(&mut self, process: Incarnation) -> bool {
-        self.rejected.replace(Box::new(process)).as_deref() != Some(&process)
+        self.rare.get_or_insert_default().rejected.replace(process) != Some(process)
     }
 
     /// Records that the process with this nonce is shutting down, if it is the recorded one.
@@ -190,6 +211,29 @@ impl Process {
         self.holder.certify_end(ended);
         let known = self.exit_proof.replace(Box::new(ExitProof { ended, proof: Proof::LockTaken { by } }));
         known.is_none_or(|known| known.ended != ended).then_some(ended)
+    }
+
+    /// Returns whether the last response has left out a lease or an open, because the store may have been rolled back.
+    pub fn is_held_back(&self) -> bool {
+        self.rare.as_ref().is_some_and(|rare| rare.hold.is_held_back)
+    }
+
+    /// Returns whether the process has declared that its storage rejects older writers, and that it needs no leases there.
+    pub(crate) fn declares_fencing(&self) -> bool {
+        self.abilities.fences && self.past_lease.is_supported()
+    }
+
+    /// Returns the state of the process during a hold.
+    pub(crate) fn hold_state(&mut self, _: &LeaseKey) -> &mut HoldState {
+        &mut self.rare.get_or_insert_default().hold
+    }
+
+    /// Forgets that state, because the hold has ended.
+    pub(crate) fn end_hold(&mut self) {
+        self.rare.take_if(|rare| {
+            rare.hold = HoldState::default();
+            rare.rejected.is_none()
+        });
     }
 
     /// Records that the recorded process was granted a lease.

@@ -98,6 +98,7 @@ impl Registrar {
             if lock_proves_exit(&entry, process, lock)
                 && let Some(ended) = entry.process.record_lock_taken(process)
             {
+                self.term.leadership.hold().record_exit(*node, ended, now);
                 let how = "a new process holds the lock on its data directory";
                 self.term.writer.record_event(event::process_ended(node, how));
                 tracing::info!(
@@ -187,6 +188,7 @@ impl Registrar {
             let Some(mut entry) = self.nodes.get_mut(node) else { return Ok(None) };
             let Some(ended) = entry.process.certify_end(nonce) else { return Ok(None) };
             self.nodes.save_states(node, &mut entry);
+            self.term.leadership.hold().record_exit(*node, ended, self.term.now());
             ended
         };
         tracing::info!(

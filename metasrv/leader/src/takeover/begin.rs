@@ -10,14 +10,10 @@
 //! revisions of the keys that they change. A reservation by another candidate can cause a conflict, after
 //! which the winner reads again and retries.
 
-use std::time::Duration;
-
 use metasrv_base::clock::wall_clock_ms;
 use metasrv_core::election::KeySeen;
-use metasrv_core::guard::Safeguard;
 use metasrv_core::handover;
 use metasrv_core::id::{Fence, Term};
-use metasrv_core::timing::takeover_wait;
 use metasrv_proto::admin::{CandidateRecord, TermRecord};
 use metasrv_store::installation::{self, StoredInstallation};
 use metasrv_store::schema::record;
@@ -26,6 +22,7 @@ use metasrv_store::store::fenced::{CommitError, FencedStore, Write};
 use metasrv_store::store::{Change, Record, StoreError};
 
 use super::candidate::{Candidate, TakeoverError};
+use super::doubt::StoreDoubt;
 use super::initial_fencing;
 use super::load::PrefetchedState;
 use crate::term::{MAX_BEGIN_ATTEMPTS, OwnTermRecord};
@@ -42,8 +39,8 @@ pub struct TermStart {
     pub balances_by_default: bool,
     /// How long leases granted in earlier terms may stay valid after this term begins.
     pub wait: TakeoverWait,
-    /// How long leases may stay valid that the store does not record. Zero unless it was rolled back.
-    pub unrecorded_wait: Duration,
+    /// The evidence that the store was rolled back.
+    pub doubt: StoreDoubt,
     /// Whether the previous term has no record in this store, because the term counter was raised to it.
     pub follows_raise: bool,
     /// The record of the previous term, if the store has it.
@@ -60,6 +57,7 @@ pub struct TakeoverSnapshot {
     own_key: Record,
     stored: StoredTerms,
     installed: Option<StoredInstallation>,
+    last_change: Option<Record>,
     prefetched: Option<PrefetchedState>,
 }
 
@@ -72,7 +70,8 @@ impl TakeoverSnapshot {
     pub async fn read(candidate: &Candidate, fence: &Fence) -> Result<TakeoverSnapshot, TakeoverError> {
         let Candidate { store, keys, .. } = candidate;
         let (installation, sequence, terms) = (keys.installation(), keys.region_sequence(), keys.terms());
-        let batch = [fence.key.as_str(), installation.as_str(), sequence.as_str()];
+        let last_change = keys.last_change();
+        let batch = [fence.key.as_str(), installation.as_str(), sequence.as_str(), last_change.as_str()];
         let read = async { Ok::<_, TakeoverError>(store.get_together(&batch, &terms).await?) };
         let early = async {
             // Yield so that the read is sent first. The task that sends it may need this thread, and the
@@ -81,11 +80,12 @@ impl TakeoverSnapshot {
             Ok(PrefetchedState::from_mirror(candidate, fence))
         };
         let ((found, terms), early) = tokio::try_join!(read, early)?;
-        let [own_key, installed, sequence] = <[_; 3]>::try_from(found).unwrap_or_default();
+        let [own_key, installed, sequence, last_change] = <[_; 4]>::try_from(found).unwrap_or_default();
         Ok(TakeoverSnapshot {
             own_key: own_key.ok_or(TakeoverError::KeyGone)?,
             stored: StoredTerms::from_first_page(store.as_ref(), keys, terms).await?,
             installed: StoredInstallation::from_records(installed.as_ref(), sequence.as_ref())?,
+            last_change,
             prefetched: early,
         })
     }
@@ -129,7 +129,7 @@ async fn try_begin(
     fenced: &FencedStore,
 ) -> Result<TermStart, TakeoverError> {
     let Candidate { keys, timing, installations, .. } = candidate;
-    let TakeoverSnapshot { own_key, stored, installed, prefetched: early } = snapshot;
+    let TakeoverSnapshot { own_key, stored, installed, last_change, prefetched: early } = snapshot;
     let is_settled = installed.as_ref().is_some_and(|it| it.is_settled);
     let (installation, new) = match installations.resolve_for_term(installed.as_ref())? {
         installation::InstallationState::Existing(installation) => (installation, None),
@@ -138,7 +138,8 @@ async fn try_begin(
     let balances_by_default =
         new.as_ref().or(installed.as_ref().map(|it| &it.record)).is_some_and(|it| it.balances_by_default);
 
-    let start = |own: OwnTermRecord, revision, prefetched| {
+    let doubt = |term| StoreDoubt::new(&stored, last_change.as_ref(), term, candidate);
+    let start = |own: OwnTermRecord, revision, prefetched, doubt| {
         let term = Term(own.record.term);
         let previous = Term(term.0.saturating_sub(1));
         TermStart {
@@ -147,7 +148,7 @@ async fn try_begin(
             installation,
             balances_by_default,
             wait: stored.wait(term, timing),
-            unrecorded_wait: wait_after_rollback(&stored, term, candidate),
+            doubt,
             follows_raise: term > Term(1) && !stored.has_record(previous),
             predecessor: stored.led_record(previous),
             prefetched,
@@ -157,11 +158,13 @@ async fn try_begin(
         installations.adopt(installation, is_settled);
         let term = Term(record.record.term);
         tracing::info!(%term, "the previous leader started this term in its handover");
-        return Ok(start(record, own_key.mod_revision, early));
+        return Ok(start(record, own_key.mod_revision, early, doubt(term)));
     }
 
     let term = stored.last().next();
-    let record = TermRecord { began_at_ms: wall_clock_ms(), ..term_numbers(candidate, term) };
+    let own_doubt = doubt(term);
+    let (began_at_ms, unrecorded_wait_ms) = (wall_clock_ms(), own_doubt.recorded_wait_ms());
+    let record = TermRecord { began_at_ms, unrecorded_wait_ms, ..term_numbers(candidate, term) };
     let published = CandidateRecord { term: term.0, reserved_term: 0, ..candidate.record.clone() };
     let mut writes = vec![
         stored.put_record(term, &record),
@@ -183,7 +186,7 @@ async fn try_begin(
         Ok(revision) => {
             candidate.metrics.store_out_of_space.set(0);
             installations.adopt(installation, is_settled || new.is_some_and(|it| it.asked_for));
-            Ok(start(OwnTermRecord { record, revision }, revision, None))
+            Ok(start(OwnTermRecord { record, revision }, revision, None, own_doubt))
         }
         Err(CommitError::Refused(StoreError::OutOfSpace)) => {
             candidate.metrics.store_out_of_space.set(1);
@@ -203,27 +206,10 @@ async fn try_begin(
             let revision = fenced.commit(stored.delete_obsolete_spares(term)).await?;
             installations.adopt(installation, is_settled);
             tracing::warn!(%term, "the store is out of space; leading in a reserved term");
-            Ok(start(OwnTermRecord { record, revision: record_revision }, revision, None))
+            Ok(start(OwnTermRecord { record, revision: record_revision }, revision, None, doubt(term)))
         }
         Err(error) => Err(error.into()),
     }
-}
-
-/// Returns how long `term` must wait for leases that the store does not record, or zero if nothing shows a rollback.
-fn wait_after_rollback(stored: &StoredTerms, term: Term, candidate: &Candidate) -> Duration {
-    let Candidate { timing, metrics, clock, .. } = candidate;
-    // A backup of etcd from the same term leaves no gap among the records.
-    let known = metrics.lags.get().long_lease.filter(|_| Safeguard::LongLeaseIsRemembered.is_enabled());
-    let lost = known.filter(|it| !it.remaining(clock.now()).is_zero() && !stored.covers(it.term, it.length));
-    let wait = lost.map_or(Duration::ZERO, |it| takeover_wait(timing.election_ttl, it.length));
-    let wait = wait.max(stored.unrecorded_wait(term, timing));
-    if !wait.is_zero() {
-        tracing::warn!(
-            %term, ?wait,
-            "earlier leases may be valid that the store does not record; until they expire, only storages that fence get leases"
-        );
-    }
-    wait
 }
 
 /// Returns the record of the term that a handover already began for this election winner, if any. An

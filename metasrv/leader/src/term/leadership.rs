@@ -17,6 +17,7 @@ use metasrv_store::schema::terms::TakeoverWait;
 use metasrv_store::store::fenced::CommitError;
 use tokio::sync::watch;
 
+use super::hold::Hold;
 use super::lease_length::LeaseLengths;
 
 /// Delay before retrying a bookkeeping write that the store rejected. No region waits for these writes, and
@@ -34,6 +35,7 @@ pub struct Leadership {
     lease: Arc<LeadershipLease>,
     /// Time at which all leases granted in earlier terms have expired.
     pub(super) old_leases_expired_at: OldLeasesExpiredAt,
+    hold: Hold,
     predecessor: Option<TermRecord>,
     /// Set before the final drain of queued writes. No lease is granted afterwards.
     closing: AtomicBool,
@@ -47,7 +49,7 @@ impl Leadership {
         timing: Timing,
         fence: Fence,
         lease: Arc<LeadershipLease>,
-        old_leases_expired_at: OldLeasesExpiredAt,
+        (old_leases_expired_at, hold): (OldLeasesExpiredAt, Hold),
         predecessor: Option<TermRecord>,
     ) -> Leadership {
         let (closing, ended) = (AtomicBool::new(false), watch::channel(false).0);
@@ -59,6 +61,7 @@ impl Leadership {
             fence,
             lease,
             old_leases_expired_at,
+            hold,
             predecessor,
             closing,
             ended,
@@ -76,6 +79,8 @@ impl Leadership {
         lease_lengths: &LeaseLengths,
         /// The fence: the election key that guards every write of this term.
         fence: &Fence,
+        /// The hold for leases that the store may not record.
+        hold: &Hold,
     }
 
     /// Returns the header of a response to `node`.
@@ -95,9 +100,9 @@ impl Leadership {
         (now < self.old_leases_expired_at()).then(|| Duration::from_millis(lengthened.region_lease_ms))
     }
 
-    /// Returns the time for which leases may remain valid that the store does not record, because it was rolled back.
-    pub fn unrecorded_leases_remaining(&self, now: BootTime) -> Duration {
-        self.old_leases_expired_at.unrecorded.since(now)
+    /// Holds back leases, because a storage or a datanode shows that the store was rolled back.
+    pub fn hold_for_rollback(&self) {
+        self.hold.reopen(Duration::ZERO);
     }
 
     /// Returns whether this replica may act as the leader at `now`. Check at each use, and do not cache the
@@ -169,25 +174,22 @@ impl Leadership {
 #[derive(Debug)]
 pub struct OldLeasesExpiredAt {
     recorded: AtomicU64,
-    /// The expiry of the leases that the store does not record, or zero if there are none.
-    unrecorded: BootTime,
 }
 
 impl OldLeasesExpiredAt {
     /// Computes the expiry time as `wait` after `read_back`, the time at which the election key was read
-    /// back. `unrecorded_wait` applies to the leases that the store does not record.
-    pub fn new(read_back: BootTime, wait: TakeoverWait, unrecorded_wait: Duration) -> OldLeasesExpiredAt {
+    /// back.
+    pub fn new(read_back: BootTime, wait: TakeoverWait) -> OldLeasesExpiredAt {
         let at = match wait {
             TakeoverWait::Known(wait) => read_back + wait,
             TakeoverWait::Unread => BootTime::MAX,
         };
-        let unrecorded = if unrecorded_wait.is_zero() { BootTime::ZERO } else { read_back + unrecorded_wait };
-        OldLeasesExpiredAt { recorded: AtomicU64::new(at.as_nanos()), unrecorded }
+        OldLeasesExpiredAt { recorded: AtomicU64::new(at.as_nanos()) }
     }
 
     /// Returns the expiry time, or [`BootTime::MAX`] if it is not known yet.
     pub fn get(&self) -> BootTime {
-        BootTime::from_nanos(self.recorded.load(Ordering::Acquire)).max(self.unrecorded)
+        BootTime::from_nanos(self.recorded.load(Ordering::Acquire))
     }
 
     pub(crate) fn set(&self, at: BootTime) {

@@ -120,7 +120,10 @@ impl TermWriter {
 
     async fn try_to_settle(&self) -> Result<(), CommitError> {
         let mut own = self.term_revision.lock().await;
-        let record = TermRecord { settled_below: self.leadership.term.0, ..own.record.clone() };
+        // The records that are deleted next may be the only other sign of the hold.
+        let unrecorded_wait_ms = self.leadership.hold().recorded_wait_ms(self.clock.now());
+        let record =
+            TermRecord { settled_below: self.leadership.term.0, unrecorded_wait_ms, ..own.record.clone() };
         let revision = self.commit(vec![self.term_record_write(&record, own.revision)]).await?;
         *own = OwnTermRecord { record, revision };
         Ok(())

@@ -86,6 +86,8 @@ pub struct TermWriter {
     pub(super) registrar: mpsc::Sender<RegistrarRequest>,
     /// The record of this term and its revision.
     pub(super) term_revision: tokio::sync::Mutex<OwnTermRecord>,
+    /// The start of the term as its stamps have it.
+    pub(super) began_at_ms: u64,
     pub(super) higher_terms: HigherTermTracker,
     /// The next serial number for ids allocated in this term.
     next_serial: AtomicU32,
@@ -114,6 +116,7 @@ impl TermWriter {
             fenced,
             write_behind,
             registrar,
+            began_at_ms: own.record.began_at_ms,
             term_revision: tokio::sync::Mutex::new(own),
             higher_terms: HigherTermTracker { follows_raise, ..HigherTermTracker::default() },
             next_serial: AtomicU32::new(1),
@@ -189,7 +192,11 @@ impl TermWriter {
 
     /// Commits one fenced transaction, and records its outcome in the metrics.
     pub(crate) async fn commit(&self, writes: Vec<Write>) -> Result<i64, CommitError> {
-        let result = self.fenced.commit(writes).await;
+        let timeline = self.keys.timeline();
+        let result = match writes.iter().all(|write| write.change.key().starts_with(&timeline)) {
+            true => self.fenced.commit(writes).await,
+            false => self.fenced.commit_change(writes).await,
+        };
         let outcome = match &result {
             Ok(_) => "done",
             Err(CommitError::TermOver) => "term_over",

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use metasrv_base::clock::VirtualClock;
+use futures_util::FutureExt as _;
 use metasrv_core::election::LeaseId;
 use metasrv_core::id::{ClusterId, Fence, NodeId, NodeKey, RegionId, Term};
 use metasrv_core::lease::LeadershipLease;
@@ -78,7 +78,16 @@ async fn restore(
     replace: bool,
     given_up: Option<u64>,
 ) -> Result<RestoreSummary, RestoreError> {
-    let (keys, clock) = (keys(), VirtualClock(tokio::time::Instant::now()));
+    restore_with(store, snapshot, (replace, given_up), &|_| {}).await
+}
+
+async fn restore_with(
+    store: &dyn Store,
+    snapshot: &Snapshot,
+    (replace, given_up): (bool, Option<u64>),
+    progress: &(dyn Fn(Progress) + Sync),
+) -> Result<RestoreSummary, RestoreError> {
+    let keys = keys();
     let digest = metasrv_store::snapshot::file::encode(snapshot).1;
     Restore {
         store,
@@ -90,8 +99,7 @@ async fn restore(
         given_up,
         least_wait: Duration::ZERO,
         reason: "drill",
-        clock: &clock,
-        progress: &|_| {},
+        progress,
     }
     .run()
     .await
@@ -120,13 +128,14 @@ async fn an_older_snapshot_is_raised_above_all_that_was_seen() {
     let drop = vec![Change::Delete { key: keys().region(RegionId(2)) }];
     store.commit(Txn { compares: Vec::new(), changes: drop }).await.expect("it is taken");
 
-    let began = tokio::time::Instant::now();
     let restored = restore(&*store, &snapshot, true, None).await.expect("it is restored");
     let floors = restored.floors;
     assert!(floors.term > 60 && floors.epoch > 77 && floors.region_id > 900, "{floors:?}");
     assert_eq!((restored.procedures, restored.resumed), (1, false));
     let longest = takeover_wait(Duration::from_secs(7), Duration::from_secs(20));
-    assert!(began.elapsed() >= longest, "what was granted before lasts longer than {:?}", began.elapsed());
+    let raised: TermRecord =
+        get(&*store, keys().term_record(Term(floors.term))).await.expect("it is written");
+    assert!(Duration::from_millis(raised.unrecorded_wait_ms) >= longest, "{raised:?}");
 
     assert_eq!(
         get::<CounterRecord>(&*store, keys().term_current()).await.map(|it| it.value),
@@ -339,11 +348,14 @@ async fn broken_off_anywhere_nobody_leads_and_it_goes_on_to_the_same_end() {
 async fn whoever_is_overtaken_writes_nothing_more() {
     let store = installation(1, 1, INSTALLATION_ID).await;
     let snapshot = snapshot_of(&*store).await;
-    let (first, second) = tokio::join!(restore(&*store, &snapshot, true, None), async {
-        // Start the second restore while the first waits for old leases to expire.
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        restore(&*store, &snapshot, false, None).await
-    });
+    let second = std::sync::OnceLock::new();
+    let overtake = |progress| {
+        if progress == Progress::Verifying {
+            second.get_or_init(|| restore(&*store, &snapshot, false, None).now_or_never());
+        }
+    };
+    let first = restore_with(&*store, &snapshot, (true, None), &overtake).await;
+    let second = second.into_inner().flatten().expect("the second restore has run");
     assert_eq!(first, Err(RestoreError::Overtaken));
     assert!(second.is_ok_and(|restored| restored.resumed));
 }

@@ -16,6 +16,7 @@ use metasrv_base::lag::LongLease;
 use metasrv_base::peer::PeerConnector;
 use metasrv_core::health_verdict::Verdict;
 use metasrv_core::id::Term;
+use metasrv_core::stamp::Stamp;
 use metasrv_core::suspicion::LAGS_PER_REPLY;
 use metasrv_core::time::{BootTime, Clock};
 use metasrv_proto::PROTOCOL_VERSION;
@@ -53,6 +54,8 @@ pub struct ProbeReply {
     pub verdict: Verdict,
     /// The lease that the replica grants, if it has lengthened that.
     pub long_lease: Option<LongLease>,
+    /// The last change of the replica, if it leads. A version without stamps names only its term.
+    pub stamp: Option<Stamp>,
 }
 
 /// Probes the replica at `addr` and publishes the latest reply, until all receivers of `answers` are dropped.
@@ -165,6 +168,12 @@ fn parse_reply(sent_at: BootTime, came_at: BootTime, response: &HeartbeatRespons
         } else {
             Verdict::named(&response.verdict)
         },
+        stamp: term.map(|term| {
+            response
+                .stamp
+                .as_deref()
+                .map_or(Stamp { term, ..Stamp::default() }, metasrv_base::wire::decode_stamp)
+        }),
         long_lease: term.filter(|_| response.long_lease_ms > 0).map(|term| LongLease {
             term,
             length: Duration::from_millis(response.long_lease_ms),

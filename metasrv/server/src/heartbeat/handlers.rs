@@ -96,6 +96,8 @@ pub struct HeartbeatAccumulator<'a> {
     pub health: metasrv_leader::HealthReply,
     /// Whether the node came back with another storage.
     pub storage_changed: bool,
+    /// Whether the node must report which of its leases are valid.
+    pub lease_report_wanted: bool,
     /// The reason why the node's process is not ready, if it has asked.
     pub not_ready: String,
     /// The response to the node's report of its followers.
@@ -114,6 +116,7 @@ impl HeartbeatAccumulator<'_> {
             storage_checks_wanted: self.health.checks_wanted,
             readiness_withdrawn: self.health.is_readiness_withdrawn,
             storage_changed: self.storage_changed,
+            lease_report_wanted: self.lease_report_wanted,
             not_ready: self.not_ready,
             list_followers: self.followers.needs_list,
             followers_ready: self.followers.is_ready,

@@ -78,6 +78,8 @@ impl HeartbeatHandler for RegionLeaseHandler {
         if !request.served.is_empty() {
             leader.reports().record_served(node, process, &request.served);
         }
+        accumulator.lease_report_wanted =
+            leader.leases().record_evidence(node, process, request, context.now);
         if let Some(set) = &request.region_set {
             if set.complete {
                 context.metrics.region_lists.inc();

@@ -7,7 +7,7 @@ use etcd_client::{
 };
 
 use super::connection::{CALL_TIMEOUT, EtcdConnection, Members, kv};
-use crate::schema::keys::{BACKUP_NOTES, Keys};
+use crate::schema::keys::{BACKUP_NOTES, Keys, LAST_CHANGE};
 use crate::store::StoreError;
 
 /// Deadline of the compaction, and of each defragmentation. Both take under a minute at etcd's largest recommended
@@ -62,11 +62,11 @@ pub async fn find_foreign_key(members: &Members) -> Result<Option<String>, Store
     }
 }
 
-/// Returns the directory of an installation's records or of its notes of backups, if `key` is one of those.
+/// Returns the directory of an installation's records, its notes of backups or its last change, if `key` is one of those.
 fn own_directory(key: &str) -> Option<String> {
     let records = Keys::containing(key).filter(|keys| keys.contains(key)).map(|keys| keys.all());
-    let notes =
-        || key.find(BACKUP_NOTES).and_then(|at| key.get(..at + BACKUP_NOTES.len())).map(str::to_owned);
+    let up_to = |name: &str| key.get(..key.find(name)? + name.len()).map(str::to_owned);
+    let notes = || [BACKUP_NOTES, LAST_CHANGE].into_iter().find_map(up_to);
     Some(records.or_else(notes)?.strip_suffix('/')?.to_owned())
 }
 

@@ -11,6 +11,9 @@ use metasrv_core::procedure::ProcedureId;
 /// The directory, directly below an installation's prefix, of the notes of its latest backups.
 pub(crate) const BACKUP_NOTES: &str = "/latest-backup/";
 
+/// The directory, directly below an installation's prefix, of the record of its last change.
+pub(crate) const LAST_CHANGE: &str = "/last-change/";
+
 /// Builds and parses the store keys of one installation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Keys {
@@ -102,6 +105,12 @@ impl Keys {
     /// that is about to start a term reads it together with the terms.
     pub fn restore_mark(&self) -> String {
         format!("{}/term/restore", self.root)
+    }
+
+    /// Returns the key of the record that each change of the leader writes. The key is in no snapshot, because a restore
+    /// does not keep revisions.
+    pub fn last_change(&self) -> String {
+        format!("{}{LAST_CHANGE}metadata", self.prefix())
     }
 
     /// Returns the key of the recovery state after a restore. The key is outside the watched ranges.

@@ -16,8 +16,9 @@ use std::time::Duration;
 use metasrv_core::id::Term;
 use metasrv_core::older_leases::{TermEnd, TermNumbers, takeover_wait, unrecorded_wait};
 use metasrv_core::out_of_space::{Reserve, Terms};
+use metasrv_core::stamp::Ledger;
 use metasrv_core::timing::Timing;
-use metasrv_proto::admin::{CounterRecord, SpareRecord, TermRecord};
+use metasrv_proto::admin::{CounterRecord, LastChangeRecord, SpareRecord, TermRecord};
 
 use crate::schema::keys::Keys;
 use crate::schema::record::{self, RecordError};
@@ -34,6 +35,9 @@ const MAX_DELETED_SPARES: usize = 60;
 /// Number of most recent terms whose records are read when the store has many. Far fewer terms start during
 /// one takeover wait.
 const MAX_TERMS_READ: u64 = 1_000;
+
+/// Number of earlier terms whose last changes are remembered. Each adds up to 20 bytes to every transaction.
+const MAX_STAMPED_TERMS: u64 = 16;
 
 /// Number of term records probed in one request when searching for the highest term. Each probe doubles the
 /// distance, so the last one is beyond any real term.
@@ -185,29 +189,54 @@ impl StoredTerms {
         TakeoverWait::Known(takeover_wait(&numbers, Term(term.0.saturating_sub(1)), own))
     }
 
-    /// Returns how long `term` must wait for the leases of terms without a record, as after a rollback of the store. Returns
-    /// zero if there are none.
-    ///
-    /// The record of a restore stands for all earlier terms. The timing `own` may need more time than that restore has waited.
-    pub fn unrecorded_wait(&self, term: Term, own: &Timing) -> Duration {
-        let settled_below =
-            self.numbers().iter().map(|numbers| numbers.settled_below).max().unwrap_or_default();
-        let first = settled_below.max(self.unread.next()).min(term);
-        let wait = unrecorded_wait(own.election_ttl, own.region_lease);
-        if (self.records.range(first..term).count() as u64) < term.0.saturating_sub(first.0) {
-            return wait;
-        }
-        match self.record(first).ok().flatten().map_or(0, |(record, _)| record.restore_waited_ms) {
-            0 => Duration::ZERO,
-            waited => wait.saturating_sub(Duration::from_millis(waited)),
-        }
+    /// Returns the lowest term whose leases may be valid, as far as its record was read.
+    fn first_unsettled(&self) -> Term {
+        let settled_below = self.numbers().iter().map(|numbers| numbers.settled_below).max();
+        settled_below.unwrap_or_default().max(self.unread.next())
     }
 
-    /// Returns whether the record of `term` covers a lease of this length. An undecodable record costs the longest wait.
-    pub fn covers(&self, term: Term, lease: Duration) -> bool {
-        let is_long_enough =
-            |(record, _): (TermRecord, i64)| Duration::from_millis(record.region_lease_ms) >= lease;
-        self.record(term).map_or(true, |found| found.is_some_and(is_long_enough))
+    /// Returns the readable records of the terms below `term` whose leases may be valid.
+    fn unsettled(&self, term: Term) -> impl Iterator<Item = TermRecord> {
+        let stored = self.records.range(self.first_unsettled().min(term)..term);
+        stored.filter_map(|(_, stored)| record::decode(stored).ok())
+    }
+
+    /// Returns whether the records show that leases may be valid which they do not cover: a term below `term` has no
+    /// record, is that of a restore, or has ended during a hold.
+    pub fn shows_rollback(&self, term: Term) -> bool {
+        let first = self.first_unsettled().min(term);
+        (self.records.range(first..term).count() as u64) < term.0.saturating_sub(first.0)
+            || self.unsettled(term).any(|it| it.restore_waited_ms > 0 || it.unrecorded_wait_ms > 0)
+    }
+
+    /// Returns how long `term` must wait if the store was rolled back: for the longest leases that the timing `own` or that
+    /// of a recorded term allows.
+    pub fn unrecorded_wait(&self, term: Term, own: &Timing) -> Duration {
+        let waits = self.unsettled(term).map(|record| longest_wait(&record));
+        waits.fold(unrecorded_wait(own.election_ttl, own.region_lease), Duration::max)
+    }
+
+    /// Returns the ends of the terms below `term`, and the record that the changes of `term` write. `found` is the record of
+    /// the last change so far.
+    pub fn ledger(&self, term: Term, found: Option<&Record>) -> (Ledger, LastChangeRecord) {
+        let mut last = match found.map(record::decode::<LastChangeRecord>) {
+            None => LastChangeRecord::default(),
+            Some(Ok(last)) if last.term < term.0 => last,
+            // The record is corrupt, or is left from an installation whose other keys were deleted.
+            Some(_) => LastChangeRecord { complete_from: term.0, ..LastChangeRecord::default() },
+        };
+        last.earlier.insert(last.term, found.map_or(0, |found| found.mod_revision.unsigned_abs()));
+        let lowest = term.0.saturating_sub(MAX_STAMPED_TERMS);
+        let forgotten =
+            last.earlier.keys().filter(|it| (1..lowest).contains(*it)).max().map_or(0, |it| it + 1);
+        let complete_from = last.complete_from.max(forgotten).max(self.first_unsettled().0).min(term.0);
+        last.earlier.retain(|earlier, _| *earlier >= complete_from);
+        let mut ledger = Ledger::new(Term(complete_from));
+        for (earlier, stored) in self.records.range(Term(complete_from)..term) {
+            let began_at_ms = record::decode::<TermRecord>(stored).ok().map(|it| it.began_at_ms);
+            ledger.insert(*earlier, began_at_ms, last.earlier.get(&earlier.0).copied().unwrap_or(0));
+        }
+        (ledger, LastChangeRecord { term: term.0, complete_from, ..last })
     }
 
     /// Returns a term's record and its mod revision.
@@ -344,6 +373,14 @@ pub async fn is_led_by_reservation(store: &dyn Store, keys: &Keys, term: Term) -
     let stored = StoredTerms::read(store, keys).await?;
     let reserved = stored.record(term)?.is_some_and(|(record, _)| record.reserved);
     Ok(reserved && stored.last() == term)
+}
+
+/// Returns for how long leases may outlast a term whose record cannot be trusted to be current.
+pub(crate) fn longest_wait(record: &TermRecord) -> Duration {
+    let setting =
+        if record.configured_lease_ms > 0 { record.configured_lease_ms } else { record.region_lease_ms };
+    unrecorded_wait(Duration::from_millis(record.election_ttl_ms), Duration::from_millis(setting))
+        .max(Duration::from_millis(record.unrecorded_wait_ms))
 }
 
 fn owner_of(spare: &Record) -> String {

@@ -8,7 +8,6 @@
 //! | read | computes the floors from the snapshot and the old records, and saves them in the mark | run it again |
 //! | write | writes batches, each guarded by the mark's revision | run it again; finished writes are skipped |
 //! | verify | lists and compares all records, and runs the `fsck` checks | run it again |
-//! | wait | waits until all earlier leases have expired | run it again |
 //! | done | deletes the mark, so that replicas can lead | the restore is complete |
 //!
 //! **No replica leads during a restore.** A replica reads the terms, and with them the mark, before it
@@ -20,12 +19,9 @@
 //!
 //! **No region has two writers.** The snapshot may route a region to a different node than its current owner.
 //! The raised epochs make the storage treat the new owner as newer. To keep their leases from overlapping,
-//! nothing is granted until the last old lease has expired. The last leader was gone at the second check, but
-//! may have acted as leader for one more election TTL, and its grants last one more region lease. It may have
-//! lengthened that lease after the snapshot. Before it deletes the mark, the restore therefore waits for the
-//! longest lease that the settings of any recorded term allow, and stores that time in a record of the raised term.
-//! A leader whose own settings need more, or that finds no such record, waits before it grants anything. The
-//! operator can also supply a period (`least_wait`).
+//! the next leader [holds back leases](metasrv_core::roll_call) until the last old one has expired. The restore stores the
+//! longest settings of any recorded term for it, in a record of the raised term. The operator can also supply a period
+//! (`least_wait`).
 //!
 //! **No term, epoch or region id is reused.** `floors.rs` describes which counters are raised, and by how
 //! much.
@@ -35,9 +31,7 @@ use std::time::Duration;
 use metasrv_base::clock::{millis, wall_clock_ms};
 use metasrv_base::format::format_count;
 use metasrv_core::id::Term;
-use metasrv_core::older_leases::unrecorded_wait;
-use metasrv_core::time::Clock;
-use metasrv_core::timing::{Timing, grant_wait};
+use metasrv_core::timing::grant_wait;
 use metasrv_proto::admin::{Finding, RestoreFloors, RestoreRecord, TermRecord};
 
 use super::file::Digest;
@@ -46,6 +40,7 @@ use super::target::{Target, batches, differences, is_unused, sample_foreign_keys
 use super::{ELECTION, Snapshot, decode, to_saved_record};
 use crate::schema::keys::Keys;
 use crate::schema::record;
+use crate::schema::terms::longest_wait;
 use crate::snapshot::check;
 use crate::store::{Change, Compare, Outcome, Page, Record, Store, StoreError, Txn};
 
@@ -80,11 +75,6 @@ pub enum Progress {
     },
     /// Reading the records back to verify them.
     Verifying,
-    /// Waiting for the leases granted before the restore to expire.
-    Waiting {
-        /// Time until the last earlier lease has expired.
-        left: Duration,
-    },
 }
 
 /// The inputs and options of a snapshot restore.
@@ -104,12 +94,10 @@ pub struct Restore<'a> {
     /// Id of a different installation that the operator allows the restore to overwrite.
     pub given_up: Option<u64>,
     /// Election TTL plus the longest region lease that the last leader may have used, in case no term record shows them.
-    /// The restore waits at least this long.
+    /// The next leader waits at least this long.
     pub least_wait: Duration,
     /// The operator's reason for the restore, recorded in the event log.
     pub reason: &'a str,
-    /// Clock that times the wait for earlier leases to expire.
-    pub clock: &'a dyn Clock,
     /// Callback that receives progress updates.
     pub progress: &'a (dyn Fn(Progress) + Sync),
 }
@@ -215,7 +203,6 @@ impl Restore<'_> {
             }
             return Err(taken);
         }
-        let gone_at = self.clock.now();
         let floors = match mark.record.floors {
             Some(floors) => floors,
             None => {
@@ -228,7 +215,6 @@ impl Restore<'_> {
         let (mut target, procedures) =
             target(self.keys, self.snapshot, &floors, (mark.record.began_at_ms, self.reason));
         let skipped = self.record_of_raised_term(&there, floors.term);
-        let wait = Duration::from_millis(skipped.restore_waited_ms);
         target.insert(self.keys.term_record(Term(floors.term)), record::encode(&skipped));
         let batches = batches(self.keys, &there, &target);
         let of = batches.len();
@@ -238,14 +224,6 @@ impl Restore<'_> {
         }
         (self.progress)(Progress::Verifying);
         self.verify(&target).await?;
-        loop {
-            let left = (gone_at + wait).since(self.clock.now());
-            if left.is_zero() {
-                break;
-            }
-            (self.progress)(Progress::Waiting { left });
-            tokio::time::sleep(left.min(Duration::from_secs(1))).await;
-        }
         self.change_mark(mark.revision, Change::Delete { key: self.keys.restore_mark() }).await?;
         let records = u64::try_from(target.len()).unwrap_or(u64::MAX);
         Ok(RestoreSummary { records, floors, procedures, resumed })
@@ -320,21 +298,19 @@ impl Restore<'_> {
         let stored = stored.filter_map(|record| record::decode::<TermRecord>(record).ok());
         let saved = self.snapshot.records.iter().filter(|saved| saved.key.starts_with("term/record/"));
         let saved = saved.filter_map(|saved| decode::<TermRecord>(&saved.key, &saved.value));
-        let (election_ttl_ms, region_lease_ms) = stored.chain(saved).fold((0, 0), |(ttl, lease), it| {
-            let configured =
-                if it.configured_lease_ms > 0 { it.configured_lease_ms } else { it.region_lease_ms };
-            (it.election_ttl_ms.max(ttl), configured.max(lease))
-        });
-        let wait =
-            unrecorded_wait(Duration::from_millis(election_ttl_ms), Duration::from_millis(region_lease_ms));
+        let records: Vec<TermRecord> = stored.chain(saved).collect();
         // The operator's period covers leases that other machines time, so it gets the margin for clock drift too.
-        let wait = wait.max(grant_wait(self.least_wait)).max(Timing::default().takeover_wait());
+        let wait = records.iter().map(longest_wait).fold(grant_wait(self.least_wait), Duration::max);
+        let setting = |it: &TermRecord| {
+            if it.configured_lease_ms > 0 { it.configured_lease_ms } else { it.region_lease_ms }
+        };
         TermRecord {
             term,
-            election_ttl_ms,
-            region_lease_ms,
+            election_ttl_ms: records.iter().map(|it| it.election_ttl_ms).max().unwrap_or(0),
+            region_lease_ms: records.iter().map(setting).max().unwrap_or(0),
             settled_below: term,
-            restore_waited_ms: millis(wait + Duration::from_nanos(999_999)),
+            restore_waited_ms: 1,
+            unrecorded_wait_ms: millis(wait + Duration::from_nanos(999_999)),
             ..TermRecord::default()
         }
     }

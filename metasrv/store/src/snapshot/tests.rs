@@ -82,7 +82,6 @@ async fn a_restore_brings_back_the_saved_placements_and_deletes_newer_ones() {
         given_up: None,
         least_wait: std::time::Duration::ZERO,
         reason: "",
-        clock: &metasrv_base::clock::VirtualClock(tokio::time::Instant::now()),
         progress: &|_| {},
     };
     restore.run().await.unwrap();

@@ -7,13 +7,17 @@
 //! was applied, the retry finds the values that it meant to write. Otherwise the retry is applied, and a
 //! first attempt that is still in flight fails its compares. Either way the outcome is certain
 //! (`UnknownIsSettled`).
+//!
+//! A backup of etcd has the election key too, so the fence alone would let a leader write to a store that was rolled back
+//! under it. Each transaction therefore also checks that the store has the leader's [last change](metasrv_core::stamp).
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use metasrv_core::backoff::Backoff;
-use metasrv_core::guard::Rule;
 use metasrv_core::guard::switch::carried;
+use metasrv_core::guard::{Rule, Safeguard};
 use metasrv_core::id::Fence;
 use metasrv_core::lease::LeadershipLease;
 use metasrv_core::time::{BootTime, Clock};
@@ -22,6 +26,8 @@ use tokio::sync::Notify;
 
 use super::{Change, Compare, MAX_CHANGES, Outcome, Record, Store, StoreError, Txn};
 
+/// Maximum number of writes in one commit. The record of the last change takes one change and one compare.
+pub const MAX_WRITES: usize = MAX_CHANGES - 1;
 /// Backoff between attempts of a write, so that writers do not flood an unresponsive store.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
 
@@ -76,6 +82,14 @@ pub struct FencedStore {
     lost: Arc<Notify>,
     /// The lowered limit of changes in a transaction, and the time until which it applies.
     lowered: Arc<Mutex<(usize, BootTime)>>,
+    last_change: Option<Arc<LastChange>>,
+}
+
+/// The record that each change of a term writes, and the revision at which the term last wrote it.
+struct LastChange {
+    key: String,
+    value: Vec<u8>,
+    revision: AtomicI64,
 }
 
 impl FencedStore {
@@ -86,14 +100,27 @@ impl FencedStore {
         lease: Arc<LeadershipLease>,
         clock: Arc<dyn Clock>,
     ) -> FencedStore {
-        FencedStore { store, fence, lease, clock, lost: Arc::new(Notify::new()), lowered: Arc::default() }
+        let (lost, lowered) = (Arc::new(Notify::new()), Arc::default());
+        FencedStore { store, fence, lease, clock, lost, lowered, last_change: None }
+    }
+
+    /// Returns a handle whose [changes](FencedStore::commit_change) also put `value` under `key`.
+    #[must_use]
+    pub fn with_last_change(self, key: String, value: Vec<u8>) -> FencedStore {
+        let last_change = Some(Arc::new(LastChange { key, value, revision: AtomicI64::new(0) }));
+        FencedStore { last_change, ..self }
+    }
+
+    /// Returns the revision of the last change, or 0 if there was none.
+    pub fn last_change(&self) -> i64 {
+        self.last_change.as_ref().map_or(0, |last| last.revision.load(Ordering::Acquire))
     }
 
     /// Returns the number of changes that a batch may have. Each transaction that the store refuses as too large
     /// lowers it to half of that transaction.
     pub fn max_changes(&self) -> usize {
         let (limit, until) = *self.lowered.lock();
-        if self.clock.now() < until { limit } else { MAX_CHANGES }
+        if self.clock.now() < until { limit } else { MAX_WRITES }
     }
 
     /// Returns the underlying store, for reads.
@@ -112,10 +139,34 @@ impl FencedStore {
     /// # Errors
     /// [`CommitError`]. Only [`CommitError::LeadershipEnded`] leaves the outcome unknown.
     pub async fn commit(&self, writes: Vec<Write>) -> Result<i64, CommitError> {
+        self.commit_with(&writes, None).await
+    }
+
+    /// Like [`FencedStore::commit`], for writes whose loss in a rollback must be noticed.
+    ///
+    /// # Errors
+    /// Same as [`FencedStore::commit`].
+    pub async fn commit_change(&self, writes: Vec<Write>) -> Result<i64, CommitError> {
+        let last = self.last_change.as_deref();
+        let revision = match self.commit_with(&writes, last).await {
+            // Without the record, a transaction of only deletes succeeds in a store that is out of space.
+            Err(CommitError::Refused(StoreError::OutOfSpace))
+                if writes.iter().all(|write| matches!(write.change, Change::Delete { .. })) =>
+            {
+                return self.commit_with(&writes, None).await;
+            }
+            result => result?,
+        };
+        if let Some(last) = last {
+            last.revision.fetch_max(revision, Ordering::AcqRel);
+        }
+        Ok(revision)
+    }
+
+    async fn commit_with(&self, writes: &[Write], last: Option<&LastChange>) -> Result<i64, CommitError> {
         if writes.is_empty() {
             return Ok(0);
         }
-        let txn = self.transaction(&writes);
         let mut pause = BACKOFF.delay(0);
         let (mut unanswered, began) = (false, self.clock.now());
         loop {
@@ -124,10 +175,23 @@ impl FencedStore {
             }
             #[cfg(feature = "failpoints")]
             metasrv_base::faults::hold_write_here(writes.first().map(|write| write.change.key())).await;
-            match self.store.commit(txn.clone()).await {
+            let (mut txn, kept) = (self.transaction(writes), self.compare_last_change());
+            txn.compares.extend(kept.clone());
+            txn.changes.extend(last.map(|it| Change::Put { key: it.key.clone(), value: it.value.clone() }));
+            match self.store.commit(txn).await {
                 Ok(Outcome::Done { revision }) => return Ok(revision),
-                Ok(Outcome::Refused { found, .. }) => {
-                    return self.resolve_failed_compare(&writes, found, unanswered);
+                Ok(Outcome::Refused { mut found, .. }) => {
+                    if kept.is_some_and(|kept| !kept.holds(found.pop().flatten().as_ref())) {
+                        tracing::error!("the store has lost this leader's last change; stepping down");
+                        self.lease.end();
+                        self.lost.notify_one();
+                        return Err(if unanswered {
+                            CommitError::LeadershipEnded
+                        } else {
+                            CommitError::TermOver
+                        });
+                    }
+                    return self.resolve_failed_compare(writes, found, unanswered);
                 }
                 Err(StoreError::Unknown { why, .. }) if carried(Rule::UnknownIsSettled, true, || false) => {
                     unanswered = true;
@@ -154,6 +218,12 @@ impl FencedStore {
             tokio::time::sleep(jitter).await;
             pause = BACKOFF.after(pause);
         }
+    }
+
+    fn compare_last_change(&self) -> Option<Compare> {
+        let (key, revision) = (self.last_change.as_ref()?.key.clone(), self.last_change());
+        (revision > 0 && Safeguard::WritesNeedLastChange.is_enabled())
+            .then_some(Compare::ModRevisionAtLeast { key, revision })
     }
 
     fn transaction(&self, writes: &[Write]) -> Txn {

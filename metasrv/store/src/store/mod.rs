@@ -96,13 +96,22 @@ pub enum Compare {
         /// Expected mod revision, or 0 for an absent key.
         revision: i64,
     },
+    /// Requires that the key was last modified at the given revision or later.
+    ModRevisionAtLeast {
+        /// Key to compare.
+        key: String,
+        /// Lowest acceptable mod revision.
+        revision: i64,
+    },
 }
 
 impl Compare {
     /// Returns the key that is compared.
     pub fn key(&self) -> &str {
         match self {
-            Compare::CreateRevision { key, .. } | Compare::ModRevision { key, .. } => key,
+            Compare::CreateRevision { key, .. }
+            | Compare::ModRevision { key, .. }
+            | Compare::ModRevisionAtLeast { key, .. } => key,
         }
     }
 
@@ -113,6 +122,9 @@ impl Compare {
                 found.map_or(0, |found| found.create_revision) == *revision
             }
             Compare::ModRevision { revision, .. } => found.map_or(0, |found| found.mod_revision) == *revision,
+            Compare::ModRevisionAtLeast { revision, .. } => {
+                found.map_or(0, |found| found.mod_revision) >= *revision
+            }
         }
     }
 }

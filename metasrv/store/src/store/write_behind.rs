@@ -17,8 +17,9 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use super::fenced::MAX_WRITES;
 use super::fenced::{CommitError, FencedStore, Write};
-use super::{Change, MAX_BYTES, MAX_CHANGES, StoreError};
+use super::{Change, MAX_BYTES, StoreError};
 
 /// Time that a queued write waits for others to join its batch.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
@@ -33,7 +34,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Limits of the write queue: two keys for each of 32,768 nodes. 64 MiB hold a lease of 200 bytes and stats
 /// of 1.8 kB per node. Beyond the limits, new keys are rejected and offered again with a later heartbeat.
 const LIMITS: Limits =
-    Limits { keys: 65_536, bytes: 64 << 20, batch_changes: MAX_CHANGES, batch_bytes: MAX_BYTES };
+    Limits { keys: 65_536, bytes: 64 << 20, batch_changes: MAX_WRITES, batch_bytes: MAX_BYTES };
 
 /// Error for a drain that ended before the write queue was empty. Holds the number of unwritten values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]

@@ -57,7 +57,7 @@ async fn poll_votes(
     view: &watch::Receiver<ElectionView>,
     mut answers: watch::Receiver<Option<ProbeReply>>,
 ) {
-    let mut said = false;
+    let (mut said, mut began_at_ms) = (false, None);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         if answers.has_changed().unwrap_or_default()
@@ -68,10 +68,17 @@ async fn poll_votes(
                 lag,
                 verdict,
                 long_lease,
+                stamp,
             }) = *answers.borrow_and_update()
+            // The leader of another installation may take over the address, and have the same term.
+            && stamp.is_none_or(|it| it.term != leader.term || *began_at_ms.get_or_insert(it.began_at_ms) == it.began_at_ms)
         {
             standby.record_reply(term, came_at, lag);
-            standby.metrics.lags.update(|lags| lags.long_lease = long_lease.or(lags.long_lease));
+            standby.metrics.lags.update(|lags| {
+                lags.long_lease = long_lease.or(lags.long_lease);
+                let stamp = stamp.filter(|stamp| stamp.term == leader.term);
+                lags.stamp = stamp.map(|stamp| (stamp, Some(came_at))).or(lags.stamp);
+            });
             let mut disruption = standby.disruption.lock();
             disruption.inherit(disrupted_for, came_at);
             disruption.record_leaders_verdict(verdict);

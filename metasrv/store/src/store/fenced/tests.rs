@@ -118,6 +118,21 @@ fn run_with_paused_time<F: Future<Output = ()>>(test: impl FnOnce() -> F) {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_write_fails_once_the_store_lacks_the_last_change() {
+    let (store, lease, fenced) = setup(&[]).await;
+    let fenced = fenced.with_last_change("/last".to_owned(), Vec::new());
+    let changed_at = fenced.commit_change(vec![put("/a", "1")]).await.unwrap();
+    fenced.commit(vec![put("/b", "1")]).await.unwrap();
+    let stored = store.get("/last").await.unwrap().unwrap();
+    assert_eq!((fenced.last_change(), stored.mod_revision), (changed_at, changed_at));
+
+    let rollback = ["/a", "/last"].map(|key| Change::Delete { key: key.to_owned() });
+    store.inner.commit(Txn { compares: vec![], changes: rollback.into() }).await.unwrap();
+    assert_eq!(fenced.commit(vec![put("/c", "1")]).await, Err(CommitError::TermOver));
+    assert!(!lease.holds(BootTime::ZERO) && store.get("/c").await.unwrap().is_none());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lost_answer_is_settled_by_sending_the_same_again() {
     for lost in [CallOutcome::RequestLost, CallOutcome::AnswerLost] {
         let (store, _, fenced) = setup(&[lost, lost, CallOutcome::NotSent, CallOutcome::Full]).await;

@@ -120,8 +120,8 @@ async fn many_keys_are_cut_into_transactions_that_etcd_takes() {
     }
     write_behind.drain(DRAIN_TIMEOUT).await.unwrap();
     assert_eq!(store.list("/k").await.unwrap().records.len(), 1_000);
-    assert_eq!(store.largest.load(Ordering::Relaxed), MAX_CHANGES);
-    assert_eq!(store.transactions.load(Ordering::Relaxed), 1_000_usize.div_ceil(MAX_CHANGES));
+    assert_eq!(store.largest.load(Ordering::Relaxed), MAX_WRITES);
+    assert_eq!(store.transactions.load(Ordering::Relaxed), 1_000_usize.div_ceil(MAX_WRITES));
 }
 
 #[tokio::test(start_paused = true)]

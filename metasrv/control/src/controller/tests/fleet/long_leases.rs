@@ -36,7 +36,8 @@ async fn roll_back(world: &World, backup: Page) {
     let present = world.store.list(&keys().all()).await.unwrap().records;
     let deletes = present.into_iter().map(|it| Change::Delete { key: it.key });
     let puts = backup.records.into_iter().map(|it| Change::Put { key: it.key, value: it.value });
-    for change in deletes.chain(puts) {
+    // A put cannot bring back the revision of the last change, but an absent record is older than any.
+    for change in deletes.chain(puts).chain([Change::Delete { key: keys().last_change() }]) {
         world.store.commit(Txn { compares: Vec::new(), changes: vec![change] }).await.unwrap();
     }
 }
@@ -167,7 +168,47 @@ async fn a_replica_notices_a_backup_of_the_same_term() {
     let mut world = world().await;
     let backup = outdated_backup(&mut world).await;
     roll_back(&world, backup).await;
-    world.known_lease = world.leader().metrics().lags.get().long_lease;
     world.change_leader().await;
     assert_waits_for_long_leases(&world).await;
+}
+
+/// Datanode 1 was silent while its regions moved, so only a datanode that is silent now has seen the lost changes.
+#[tokio::test(start_paused = true)]
+async fn a_restarted_replica_waits_for_the_datanodes_that_are_missing() {
+    let mut world = world().await;
+    let backup = outdated_backup(&mut world).await;
+    roll_back(&world, backup).await;
+    world.machine(1, |machine| machine.stamp = None);
+    world.is_cold = true;
+    world.change_leader().await;
+    assert_waits_for_long_leases(&world).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarted_replicas_resume_within_two_heartbeats_if_most_datanodes_return() {
+    for (outage, missing) in [(0, 0), (12, 0), (0, 1), (12, 1)] {
+        let mut world = world().await;
+        world.leader().end();
+        (1..=missing).for_each(|id| world.kill(id));
+        let regions = 64 - 16 * usize::try_from(missing).unwrap();
+        sleep(outage).await;
+        world.is_cold = true;
+        world.change_leader().await;
+        sleep(2).await;
+        assert_eq!(world.writable().len(), regions, "after {outage} s, without {missing}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_valid_lease_is_renewed_throughout_a_hold() {
+    let mut world = world().await;
+    (2..=4).for_each(|id| world.kill(id));
+    world.is_cold = true;
+    world.change_leader().await;
+    let own = world.regions_of(1);
+    for _ in 0..20 {
+        sleep(1).await;
+        assert!(world.leader().leadership().hold().is_open(world.now()));
+        assert!(own.iter().all(|region| world.writable().contains(region)));
+    }
 }

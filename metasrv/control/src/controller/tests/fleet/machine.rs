@@ -17,7 +17,7 @@ use metasrv_proto::admin::{
     FollowerSet, InstructionReply, RegionOutcome, RequestFailures, StorageChecks, WriteHealth,
 };
 use metasrv_proto::meta::mailbox_message::Payload;
-use metasrv_proto::meta::{MailboxMessage, NodeInfo};
+use metasrv_proto::meta::{HeartbeatRequest, MailboxMessage, NodeInfo};
 use metasrv_tls::dial::{Connection, Network};
 use parking_lot::Mutex;
 use tokio::io::AsyncReadExt as _;
@@ -80,6 +80,8 @@ pub(super) struct Machine {
     pub is_port_silent: bool,
     /// Whether the leader has replied that the process's followers are ready.
     pub is_ready: bool,
+    /// The last stamp that the process has received.
+    pub stamp: Option<Box<metasrv_proto::admin::Stamp>>,
 }
 
 impl Machine {
@@ -269,6 +271,16 @@ impl Machines {
                 now,
             );
         }
+        let ids = stats.iter().map(|stat| stat.region_id);
+        let lapsed_region_ids = ids.filter(|id| !machine.datanode.writes(RegionId(*id), now)).collect();
+        let lease_report = Some(Box::new(metasrv_proto::admin::LeaseReport { lapsed_region_ids }));
+        let request = HeartbeatRequest { stamp: machine.stamp.clone(), lease_report, ..Default::default() };
+        request
+            .stamp
+            .iter()
+            .for_each(|it| leader.leases().judge_stamp(id, &metasrv_base::wire::decode_stamp(it)));
+        leader.leases().record_evidence(&mut locked, process, &request, now);
+        machine.stamp = leader.leases().refresh_stamp(&mut None, now).or(request.stamp);
         let held =
             stats.iter().map(|stat| Reported { region: RegionId(stat.region_id), epoch: Epoch(stat.epoch) });
         let Some(granted) = leader.leases().grant(&mut locked, process, held.collect()) else { return };

@@ -47,7 +47,6 @@ impl World {
             given_up: None,
             least_wait: Duration::ZERO,
             reason: "",
-            clock: &*self.machines.clock,
             progress: &|_| (),
         };
         restore.run().await.unwrap();

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use metasrv_base::clock::VirtualClock;
 use metasrv_base::conditions::Kind;
-use metasrv_base::lag::LongLease;
 use metasrv_base::peer::PeerConnector;
 use metasrv_core::id::{ClusterId, Fence, Incarnation, NodeId, RegionId};
 use metasrv_core::lease::LeadershipLease;
@@ -48,8 +47,8 @@ pub(super) enum Installation {
 pub(super) struct World {
     pub store: Arc<MemoryStore>,
     pub machines: Arc<Machines>,
-    /// The long lease that the next leader has heard of as a standby.
-    pub known_lease: Option<LongLease>,
+    /// Whether the next leader is a new process, and not a standby that has watched the last one.
+    pub is_cold: bool,
     pushers: Arc<Pushers>,
     processes: BTreeMap<u64, (JoinHandle<()>, PusherId, ReplacementReceiver)>,
     started: u64,
@@ -92,7 +91,7 @@ impl World {
         let mut world = World {
             store,
             machines,
-            known_lease: None,
+            is_cold: false,
             pushers,
             processes,
             started: 0,
@@ -127,9 +126,14 @@ impl World {
             clock: Arc::clone(&self.machines.clock),
             mailbox: Arc::clone(&mailbox),
             peers: PeerConnector::new(Dialer::over(Arc::new(Ports(Arc::clone(&self.machines))))),
+            trusts_store: !self.is_cold,
             ..Candidate::fresh(record, self.store.clone(), keys())
         };
-        candidate.metrics.lags.update(|lags| lags.long_lease = self.known_lease);
+        let last = self.machines.leading.lock().clone().filter(|_| !self.is_cold);
+        candidate
+            .metrics
+            .lags
+            .update(|lags| lags.stamp = last.and_then(|it| it.0.metrics().lags.get().stamp));
         let lease = Arc::new(LeadershipLease::new(BootTime::MAX, Duration::from_secs(5)));
         let prepared = take_over(candidate, Fence { key: fence, create_revision }, lease, None).await;
         let (leader, tasks) = crate::lead(prepared.unwrap_or_else(|error| panic!("{error}")), self.now());
@@ -166,6 +170,7 @@ impl World {
             is_frozen: false,
             is_port_silent: false,
             is_ready: false,
+            stamp: None,
         };
         self.machines.running.lock().insert(id, machine);
         let (sender, responses) = flume::bounded(64);
