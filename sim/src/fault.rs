@@ -221,15 +221,19 @@ pub fn members() -> Vec<String> {
     (0..MEMBERS).map(|member| format!("e{member}")).collect()
 }
 
-/// Chooses the targets and the duration of a fault at random, and returns its actions.
-pub fn draw(fault: Fault, cast: &Cast<'_>, random: &mut StdRng) -> Plan {
+fn draw_duration(fault: Fault, random: &mut StdRng) -> Duration {
     // The upper bounds of the duration: shorter than a keep-alive interval, about one lease, and longer than
     // any wait.
     let most = *[900, 6_000, 20_000].choose(random).unwrap_or(&6_000);
     // A datanode becomes impaired only after six seconds.
     let is_gray = matches!(fault, Fault::NodePortClosed | Fault::NodeStorageHangs | Fault::StorageHangs);
     let most = if is_gray { 25_000 } else { most };
-    let lasts = Duration::from_millis(random.random_range(50..most));
+    Duration::from_millis(random.random_range(50..most))
+}
+
+/// Chooses the targets and the duration of a fault at random, and returns its actions.
+pub fn draw(fault: Fault, cast: &Cast<'_>, random: &mut StdRng) -> Plan {
+    let lasts = draw_duration(fault, random);
     let mut draft = Draft { steps: Vec::new(), about: Vec::new(), lasts };
     let leader = cast.leader.to_owned();
     let replica = cast.replicas.choose(random).cloned().unwrap_or_else(|| leader.clone());

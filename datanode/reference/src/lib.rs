@@ -399,27 +399,25 @@ async fn run(
     let remember = remember_installation(&task, &client, &directory);
     tokio::pin!(remember);
 
-    let ended = loop {
-        tokio::select! {
-            biased;
-            _ = terminate.recv() => break Ok(()),
-            _ = interrupt.recv() => break Ok(()),
-            ended = task.ended() => break match ended {
-                TaskEnd::Stopped => Ok(()),
-                TaskEnd::Superseded(why) => {
-                    let why = format!("superseded by a newer process with the same --node-id: {why}");
-                    Err(CommandFailure { code: EXIT_SUPERSEDED, why })
-                }
-                TaskEnd::Failed(why) => Err(why.into()),
-            },
-            why = regions.replaced() => {
-                // The notice keeps the leader from blaming the exit on a region.
-                let _ = task.shutdown(REQUEST_DRAIN_TIMEOUT).await;
-                break Err(why.into());
+    let ended = tokio::select! {
+        biased;
+        _ = terminate.recv() => Ok(()),
+        _ = interrupt.recv() => Ok(()),
+        ended = task.ended() => match ended {
+            TaskEnd::Stopped => Ok(()),
+            TaskEnd::Superseded(why) => {
+                let why = format!("superseded by a newer process with the same --node-id: {why}");
+                Err(CommandFailure { code: EXIT_SUPERSEDED, why })
             }
-            result = &mut server => break result.map_err(|error| format!("the gRPC server failed: {error}").into()),
-            error = &mut remember => break Err(error.to_string().into()),
+            TaskEnd::Failed(why) => Err(why.into()),
+        },
+        why = regions.replaced() => {
+            // The notice keeps the leader from blaming the exit on a region.
+            let _ = task.shutdown(REQUEST_DRAIN_TIMEOUT).await;
+            Err(why.into())
         }
+        result = &mut server => result.map_err(|error| format!("the gRPC server failed: {error}").into()),
+        error = &mut remember => Err(error.to_string().into()),
     };
     let ending = async {
         if ended.is_ok() {

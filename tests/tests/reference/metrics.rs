@@ -80,7 +80,7 @@ fn etcd_operations(sources: &[Source]) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for file in ETCD_CALLERS {
         let text = code_in(sources, &format!("metasrv/store/src/etcd/{file}.rs"));
-        for call in [".call_once(", ".call_with_retry("] {
+        for call in [".call_once(", ".call_with_retry(", ".get_logged(", ".read_logged("] {
             let names = text.split(call).skip(1).filter_map(|arguments| arguments.split('"').nth(1));
             found.extend(names.map(|name| name.replace(' ', "_")));
         }

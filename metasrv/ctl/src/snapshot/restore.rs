@@ -1,8 +1,6 @@
 //! `metactl snapshot restore`: the command around `metasrv_store::snapshot::restore`, which documents the
 //! steps and why they are safe.
 
-use std::time::Duration;
-
 use metasrv_base::actor::{self, Actor};
 use metasrv_base::format::{format_count, format_list};
 use metasrv_report::text::{Timestamp, cell};
