@@ -535,7 +535,7 @@ async fn a_recovered_installation_opens(release: &str) {
 }
 
 /// Goal: an empty catalog still shows that its directory has belonged to an installation. Method: delete the file `installation`, and
-/// give the directory to a new installation, whose first region has the id of the stored one.
+/// give the directory to a new installation, which skips the id of the stored region.
 async fn an_empty_catalog_protects_its_directory(release: &str) {
     let directory = unpacked(release, "recovered.tar.gz").await;
     std::fs::remove_file(directory.path().join("regions/installation")).unwrap();
@@ -544,7 +544,7 @@ async fn an_empty_catalog_protects_its_directory(release: &str) {
     today.leads().await;
     let datanodes = start_datanodes(&today);
     let created = today.rows("region create --count 1 --on 1").await;
-    assert_eq!(created[0]["region_id"], puts(today.directory.path())[0].region);
+    assert_ne!(created[0]["region_id"], puts(today.directory.path())[0].region);
     datanodes[0].wait_for_log("may belong to another installation").await;
     assert!(!today.directory.path().join("regions/installation").exists());
 }

@@ -216,6 +216,11 @@ async fn a_quick_reelection_of_the_same_replica_leaves_no_node_without_pusher() 
     // The old stream was closed with a reason, so the node connects again; once is enough.
     while node.pushed().await.is_ok_and(|pushed| pushed.is_some()) {}
     node.connect(&addr).await.unwrap();
+    eventually(LONG, "the roll call has ended", async || match node.beat().await {
+        Ok(answer) if !answer.response.lease_report_wanted => Ok(()),
+        _ => Err("leases are held back"),
+    })
+    .await;
     for _ in 0..3 {
         let region = cluster.create_regions(1, Some(1)).await[0].region_id;
         while !node.regions.contains_key(&region) {

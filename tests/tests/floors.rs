@@ -11,7 +11,7 @@ use crate::architecture::{Source, code, report, sources};
 const LAYERS: [(&str, &[&str]); 6] = [
     (
         "metasrv/store/src",
-        &["installation", "routes", "mirror snapshot", "etcd", "schema", "dense_map store"],
+        &["installation", "routes", "lineage mirror snapshot", "etcd", "schema", "dense_map store"],
     ),
     (
         "metasrv/leader/src",

@@ -1,4 +1,4 @@
-//! Moves the regions of lost and impaired datanodes to other datanodes, up to 126 regions and their events per fenced
+//! Moves the regions of lost and impaired datanodes to other datanodes, up to 125 regions and their events per fenced
 //! transaction.
 //!
 //! [`metasrv_core::failover`] decides which regions may move now, and where. This module upholds the plan's

@@ -187,7 +187,15 @@ impl Registrar {
         let raises = self.raises_for_successor(&recording.node);
         let why = "the datanode restarted";
         let storage = self.nodes.storage_id(&recording.node, &recording.record.storage);
-        self.raise_epochs(&recording.node, &raises, Some(&storage), why).await?;
+        // A datanode that starts to name its storage keeps its regions, if it has the same data directory.
+        let directory = recording.record.directory_lock.as_ref().map(|lock| lock.directory_id);
+        let keeps_data = self.nodes.get(&recording.node).is_some_and(|node| {
+            let recorded = node.process.directory_lock().map(|lock| lock.directory_id);
+            node.storage.reported_id().is_empty()
+                && recorded.is_some_and(|id| id != 0)
+                && recorded == directory
+        });
+        self.raise_epochs(&recording.node, &raises, Some(&*storage).filter(|_| !keeps_data), why).await?;
         Ok(recording)
     }
 

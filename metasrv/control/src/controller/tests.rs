@@ -32,6 +32,7 @@ async fn an_id_is_given_once_also_where_the_counter_was_meddled_with() {
     assert_eq!(identify(&leader, 1, 7).await, ProcessStatus::Current);
     let (sender, _responses) = flume::bounded(1);
     let _registered = pushers.register(node(1), process(7), sender);
+    drop(leader.reports().on_heartbeat(&node(1), Some(process(7)), "h:1", None, leader.clock().now(), 1));
     let wanted = new_regions(3);
     let create = async || leader.routes().create_regions(&pushers, &wanted).await;
     let ids = |created: std::collections::BTreeMap<NodeKey, Vec<Reported>>| {

@@ -25,7 +25,7 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration
 /// drain.
 const MAX_DEFERRAL: Duration = Duration::from_millis(100);
 
-/// Number of deferred transactions in one commit. Each has two changes, and the store accepts 127.
+/// Number of deferred transactions in one commit. Each has two changes, and a commit may have 126.
 const MAX_DEFERRED_PER_COMMIT: usize = 48;
 
 /// The changes of one step of a procedure. They are committed together or not at all.

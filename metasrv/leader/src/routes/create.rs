@@ -79,7 +79,7 @@ pub enum CreateError {
 }
 
 impl Routes {
-    /// Creates regions in transactions of up to 125. Returns the committed regions, grouped by node.
+    /// Creates regions in transactions of up to 124. Returns the committed regions, grouped by node.
     ///
     /// # Errors
     /// [`CreateError`]. Regions created before the error are kept.

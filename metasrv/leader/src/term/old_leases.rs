@@ -24,7 +24,7 @@ use super::writer::{OwnTermRecord, TermWriter};
 /// Number of term records read from the store per page.
 const PAGE_SIZE: usize = 2_000;
 
-/// Delay between transactions that delete term records. Limits the rate to 50 transactions of 127 deletions
+/// Delay between transactions that delete term records. Limits the rate to 50 transactions of 126 deletions
 /// per second.
 const DELETE_INTERVAL: Duration = Duration::from_millis(20);
 

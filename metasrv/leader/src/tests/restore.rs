@@ -350,7 +350,7 @@ async fn whoever_is_overtaken_writes_nothing_more() {
     let snapshot = snapshot_of(&*store).await;
     let second = std::sync::OnceLock::new();
     let overtake = |progress| {
-        if progress == Progress::Verifying {
+        if matches!(progress, Progress::Writing { .. }) {
             second.get_or_init(|| restore(&*store, &snapshot, false, None).now_or_never());
         }
     };
