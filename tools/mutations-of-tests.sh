@@ -141,14 +141,14 @@ try WritesNeedLastChange metasrv-store fenced::tests::a_write_fails_once
 try LongLeasesOutlastShedding metasrv-control fleet::long_leases::a_lasting_overload
 try UnnamedStorageIsPrivate metasrv-control storage::unnamed
 try ReadsAreLogged metasrv-sim etcd::bugs
+try OpenChecksOwner metasrv-core fit::
+try OpenChecksRange metasrv-core fit::
+try OpenChecksTakers metasrv-core fit::
 try RollbackRaisesEpochs metasrv-control fleet::rollback::one_higher_epoch
 try RollbackComparesRanges metasrv-control fleet::rollback::a_lost_split_is_adopted
 try RollbackHoldsUnlisted metasrv-control fleet::rollback::a_lost_split_on_a_storage
 try StoredIdsAreChecked metasrv-control fleet::rollback::a_stored_id
 try ReportedIdsCount metasrv-control fleet::rollback::an_open_region
-try OpenChecksOwner metasrv-core fit::
-try OpenChecksRange metasrv-core fit::
-try OpenChecksTakers metasrv-core fit::
 try UncheckedRoutesAreHeld metasrv-control fleet::restore::keys_that_cannot_be_checked
 
 # The model or the simulation sees these rules too. The procedure runner's tests must notice them in the real control loop.

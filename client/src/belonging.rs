@@ -333,7 +333,7 @@ impl MetaClient {
     /// Queries all `addresses` at once. After the first choice, one answer from the client's own cluster ends the round.
     async fn run_round(&self, addresses: Vec<String>, is_first: bool) -> Round {
         let (began, timeouts) = (Instant::now(), self.config().timeouts);
-        let patience = MAX_PATIENCE.min(timeouts.ask * 2).min(timeouts.admin / 2);
+        let patience = MAX_PATIENCE.min(timeouts.ask * 2).min(timeouts.admin / 4);
         let query = |addr: String| async move { (self.identify(&addr).await, addr) };
         let mut queries: FuturesUnordered<_> = addresses.iter().cloned().map(query).collect();
         let mut round = Round { pending: addresses, ..Round::default() };

@@ -208,6 +208,9 @@ impl World {
         if is_warm {
             leader.judge(&self.heard);
         }
+        // A new leader moves no region while the leases of the recorded terms may last.
+        let has_long = self.stored.terms.iter().any(|it| it.wait > unrecorded_wait(SECOND, SECOND));
+        self.stored.leased_for = longest(setting(has_long)).as_secs();
         self.stored.terms.push(own);
         self.stored.has_hold = leader.holds();
         (self.leader, self.heard) = (Some(leader), Stamp::default());

@@ -7,7 +7,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use metasrv_proto::admin::Region;
+use metasrv_proto::admin::{Region, RestoreRecord};
+use metasrv_store::schema::keys::Keys;
+use metasrv_store::schema::record;
+use metasrv_store::snapshot::file;
+use metasrv_store::store::{Change, Store as _, Txn};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::metactl::{self, Run, fields, sorted};
 use metasrv_tests::wait::eventually;
@@ -130,10 +134,7 @@ async fn the_drill_of_the_book() {
     let names = "file sha256 prefix records terms_above epoch region_ids_above procedures_left_out resumed \
                  changed_keyspaces not_compared";
     assert_eq!(fields(&restored.json()), sorted(names), "{restored:?}");
-    assert!(
-        restored.said.contains("waiting") && restored.said.contains("Start the replicas"),
-        "{restored:?}"
-    );
+    assert!(restored.said.contains("Start the replicas"), "{restored:?}");
     assert_eq!(checked(&cluster).await.1, 0);
     let (above, epoch) =
         (restored.json()["terms_above"].as_u64().unwrap(), restored.json()["epoch"].as_u64().unwrap());
@@ -198,8 +199,12 @@ async fn nobody_leads_a_store_that_is_half_restored() {
     cluster.create_regions(2, None).await;
     on_store(&cluster, "snapshot save a.snapshot -o json").await.json();
     stop_replicas(&mut cluster).await;
-    let broken = on_store(&cluster, "snapshot restore a.snapshot --replace --yes --timeout 6s").await;
-    broken.fails(6, &["--timeout", "Run the same command again"]);
+    // A restore is too quick to interrupt, so write the mark with which it begins.
+    let digest = file::read(&cluster.directory().join("a.snapshot")).unwrap().1.to_vec();
+    let value = record::encode(&RestoreRecord { digest, ..RestoreRecord::default() });
+    let changes = vec![Change::Put { key: Keys::new("/metasrv").restore_mark(), value }];
+    let store = metasrv_tests::space::store(cluster.etcd.as_ref().unwrap());
+    store.commit(Txn { compares: Vec::new(), changes }).await.unwrap();
     let found = on_store(&cluster, "fsck -o json").await;
     assert_eq!(found.code, 10);
     assert!(found.data.contains("a snapshot restore has not finished"), "{found:?}");

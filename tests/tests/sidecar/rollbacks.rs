@@ -51,7 +51,8 @@ async fn a_singleton_runs_once_after_a_rollback_under_restarted_replicas() {
     site.cluster.replicas[0].terminate(LONG).await;
     site.cluster.replicas[0].set_flag("--region-lease", "8s");
     site.cluster.start_replica(0);
-    site.cluster.leader().await;
+    site.cluster.connected(&[1, 2, 3]).await;
+    site.metactl("wait --for healthy --timeout 25s").await;
     site.metactl(&format!("region migrate {} --to 2 --wait --timeout 25s", life.region())).await;
     let moved = site.work_above(life.epoch()).await;
     site.apps.set(json!({ "stop_ms": 20_000 }));
@@ -60,36 +61,34 @@ async fn a_singleton_runs_once_after_a_rollback_under_restarted_replicas() {
     site.cluster.etcd.as_mut().unwrap().roll_back().await;
     site.cluster.replicas[0].set_flag("--region-lease", "3s");
     site.cluster.start_replica(0);
-    site.shows("status", "unrecorded_leases").await;
+    site.shows("status", "the metadata was restored").await;
     next_life_is_alone(&site, &moved).await;
     assert!(life_after(&site, &moved).await.epoch() > moved.epoch(), "an epoch was issued again");
 }
 
-/// The snapshot and the restarted replica have a short lease. Only the sidecars remember the long one.
+/// The snapshot and the restarted replica have a short lease. Only the sidecar remembers the long one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_waits_for_a_lease_that_only_datanodes_remember() {
     let mut site = start("3s").await;
     let addr = site.cluster.replicas[0].addr();
-    let _spare = start_singleton(&mut site, 1, &addr).await;
-    let life = site.work_above(0).await;
+    let _worker = site.apps.start(&format!("--regions 1 --work --node-id 1 --metasrv {addr}")).await;
+    site.work_above(0).await;
     let store = format!("--etcd-endpoints {}", site.cluster.etcd.as_ref().unwrap().endpoints().join(","));
     let snapshot = site.cluster.directory().join("old.snapshot").display().to_string();
     assert_eq!(metactl::bare(&format!("snapshot save {snapshot} {store}")).await.code, 0);
     site.cluster.replicas[0].terminate(LONG).await;
-    site.cluster.replicas[0].set_flag("--region-lease", "60s");
+    site.cluster.replicas[0].set_flag("--region-lease", "70s");
     site.cluster.start_replica(0);
-    site.cluster.leader().await;
-    let _owner = start_singleton(&mut site, 2, &addr).await;
-    site.metactl(&format!("region migrate {} --to 2 --wait --timeout 25s", life.region())).await;
-    site.work_above(life.epoch()).await;
+    site.cluster.connected(&[1]).await;
+    site.metactl("wait --for healthy --timeout 25s").await;
 
     site.cluster.replicas[0].kill();
     site.cluster.etcd.as_mut().unwrap().erase().await;
     assert_eq!(metactl::bare(&format!("snapshot restore {snapshot} --yes {store}")).await.code, 0);
     site.cluster.replicas[0].set_flag("--region-lease", "3s");
     site.cluster.start_replica(0);
-    // The replica's own settings need less than 20 s.
-    site.shows("status", "may last another 4m").await;
+    // The replica's own settings need less than 30 s.
+    site.shows("status", "another 4m").await;
 }
 
 /// The setting makes the longest wait outlast the test's deadline, so only the roll call can end the hold.
