@@ -40,7 +40,6 @@ use metasrv_store::store::Change;
 use metasrv_store::store::fenced::{CommitError, Write};
 use parking_lot::RwLock;
 
-use crate::fencing::Fencing;
 use crate::followers::Followers;
 use crate::mailbox::Pushers;
 use crate::nodes::{Node, NodeTable};
@@ -140,7 +139,6 @@ pub struct Keyspaces {
     id_offset: u64,
     term: TermHandles,
     nodes: Arc<NodeTable>,
-    fencing: Arc<Fencing>,
     followers: Arc<Followers>,
     routes: Arc<Routes>,
 }
@@ -149,7 +147,6 @@ impl Keyspaces {
     pub(crate) fn new(
         term: &TermHandles,
         nodes: &Arc<NodeTable>,
-        fencing: &Arc<Fencing>,
         followers: &Arc<Followers>,
         routes: &Arc<Routes>,
         records: KeyspaceRecords,
@@ -164,7 +161,6 @@ impl Keyspaces {
             id_offset: u64::from(rand::random::<u32>() >> 1),
             term: term.clone(),
             nodes: Arc::clone(nodes),
-            fencing: Arc::clone(fencing),
             followers: Arc::clone(followers),
             routes: Arc::clone(routes),
         }

@@ -74,7 +74,7 @@ impl Keyspaces {
     /// Returns the holders that the keyspace with this name and id waits for.
     pub fn drop_wait(&self, name: &str, id: u64, now: BootTime) -> DropWait {
         let holders = self.dropped.before(name, id);
-        let end = self.drops_for_holds().end_of_all(holders.iter().map(|it| it.lease()));
+        let end = self.drops().end_of_all(holders.iter().map(|it| it.lease()));
         let mut nodes: Vec<NodeKey> = holders.iter().map(|it| it.writer.node).collect();
         nodes.sort_unstable();
         nodes.dedup();
@@ -99,17 +99,9 @@ impl Keyspaces {
         }
     }
 
-    /// Returns the knowledge by which keyspaces are held. If every storage fences, an earlier term's drop has fenced its
-    /// holders, and their leases limit nothing.
-    fn drops_for_holds(&self) -> Drops {
-        let all_fence = self.fencing.is_relied_on() && self.fencing.exempt_storages().is_empty();
-        let drops = self.drops();
-        Drops { were_complete: drops.were_complete || all_fence, ..drops }
-    }
-
     /// Returns whether a new keyspace must be held.
     pub(super) fn must_hold(&self, name: &str, id: u64) -> bool {
-        !self.dropped.before(name, id).is_empty() || self.drops_for_holds().may_be_leased([], self.term.now())
+        !self.dropped.before(name, id).is_empty() || self.drops().may_be_leased([], self.term.now())
     }
 
     async fn ask_holders(&self, mailbox: &HeartbeatMailbox) {
@@ -154,7 +146,7 @@ impl Keyspaces {
             held.map(|(name, it)| (name.clone(), it.value.clone())).collect();
         for (name, record) in held {
             let (id, holders) = (record.id, self.dropped.before(&name, record.id));
-            if self.drops_for_holds().may_be_leased(holders.iter().map(|it| it.lease()), now) {
+            if self.drops().may_be_leased(holders.iter().map(|it| it.lease()), now) {
                 continue;
             }
             self.end_hold(&mut known, &name, record, &holders).await?;
