@@ -195,7 +195,7 @@ impl Registrar {
                 && recorded.is_some_and(|id| id != 0)
                 && recorded == directory
         });
-        self.raise_epochs(&recording.node, &raises, Some(&*storage).filter(|_| !keeps_data), why).await?;
+        self.raise_epochs(&recording.node, &raises, (!keeps_data).then_some(&*storage), why).await?;
         Ok(recording)
     }
 
