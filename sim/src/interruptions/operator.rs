@@ -49,7 +49,8 @@ impl Command {
         }
     }
 
-    async fn send(self, client: MetaClient) -> Result<(), ClientError> {
+    async fn send(self, config: MetaClientConfig) -> Result<(), ClientError> {
+        let client = MetaClient::try_new(config)?;
         let (keyspace, reason) = (KEYSPACE.to_owned(), REASON.to_owned());
         match self {
             Command::Split { at } => {
@@ -74,6 +75,8 @@ impl Command {
 /// The operator's connections.
 pub(super) struct Operator {
     client: MetaClient,
+    /// Each command has a new client, as with `metactl`, because a client stays with the installation that it has met.
+    config: MetaClientConfig,
     etcd: Members,
 }
 
@@ -82,10 +85,11 @@ impl Operator {
         let dialer = Dialer::over(Arc::new(cluster.net.of(OPERATOR)));
         let mut config = MetaClientConfig::new([format!("{REPLICA}:{PORT}")], Role::Frontend, 0);
         config.dialer = dialer.clone();
-        let client = cluster.call(OPERATOR, async { MetaClient::try_new(config) })?;
+        let first = config.clone();
+        let client = cluster.call(OPERATOR, async { MetaClient::try_new(first) })?;
         let etcd =
             Members { endpoints: vec![format!("http://e0:{ETCD_PORT}")], dialer, ..Members::default() };
-        Ok(Operator { client: client.map_err(|error| error.to_string())?, etcd })
+        Ok(Operator { client: client.map_err(|error| error.to_string())?, config, etcd })
     }
 
     /// Sends a command until the routes show its effect. Returns in the tick of that commit, before any datanode has learned of it.
@@ -101,17 +105,17 @@ impl Operator {
             return Ok(());
         }
         cluster.note(&format!("{command:?}"));
-        let mut answer = cluster.spawn(OPERATOR, command.send(self.client.clone()))?;
+        let mut answer = cluster.spawn(OPERATOR, command.send(self.config.clone()))?;
         cluster.retry(&format!("stuck: {command:?} is not carried out"), |cluster| {
             if command.is_stored(cluster) || stop(cluster)? {
                 return Ok(true);
             }
             if let Some(Err(error)) = answer.take() {
                 cluster.note(&format!("{command:?} failed: {error}"));
-                let client = self.client.clone();
+                let config = self.config.clone();
                 answer = cluster.spawn(OPERATOR, async move {
                     tokio::time::sleep(RETRY_PAUSE).await;
-                    command.send(client).await
+                    command.send(config).await
                 })?;
             }
             Ok(false)
@@ -259,8 +263,8 @@ impl Operator {
         call: impl AsyncFnOnce(MetaClient) -> Result<bool, ClientError> + Clone + 'static,
     ) -> Step {
         cluster.retry(failure, |cluster| {
-            let (call, client) = (call.clone(), self.client.clone());
-            match cluster.call(OPERATOR, async move { call(client).await })? {
+            let (call, config) = (call.clone(), self.config.clone());
+            match cluster.call(OPERATOR, async move { call(MetaClient::try_new(config)?).await })? {
                 Ok(true) => return Ok(true),
                 Ok(false) => {}
                 Err(error) => cluster.note(&format!("a command failed: {error}")),
