@@ -105,7 +105,7 @@ impl Claim {
     }
 
     /// Returns the claim of a message that names no leader.
-    pub(crate) fn of(identity: Identity) -> Claim {
+    pub(crate) fn without_leader(identity: Identity) -> Claim {
         Claim { identity, ..Claim::default() }
     }
 

@@ -161,7 +161,7 @@ impl RouteCacheWatcher {
                 Err(error) => return RouteWatchEnd::Failed(error),
             };
             let sender = Identity::new(message.installation, message.lineage);
-            if let Err(error) = self.client.check_claim(peer, &Claim::of(sender)) {
+            if let Err(error) = self.client.check_claim(peer, &Claim::without_leader(sender)) {
                 return RouteWatchEnd::Failed(error);
             }
             if !message.snapshot && !self.continues_cache(&message, sender, first) {

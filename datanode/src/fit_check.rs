@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use metasrv_core::fit::{self, Keys, Misfit, Recorded, TakeOver, Wanted};
+use metasrv_core::fit::{self, Keys, Misfit, Recorded, RequestedOpen, TakeOver};
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::recovery::Span;
 use metasrv_proto::admin::KeyRange;
@@ -111,8 +111,8 @@ fn keys(range: &KeyRange) -> Keys {
     Keys { keyspace: range.keyspace_id, hashed: range.hashed, span: Span::new(&range.start, &range.end) }
 }
 
-fn wanted(request: &OpenRequest) -> Wanted {
-    Wanted {
+fn wanted(request: &OpenRequest) -> RequestedOpen {
+    RequestedOpen {
         region: request.region,
         epoch: request.epoch,
         keys: request.range.as_ref().map(keys),

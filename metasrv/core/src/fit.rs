@@ -45,7 +45,7 @@ impl Keys {
 
 /// The open that a route asks for.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Wanted {
+pub struct RequestedOpen {
     /// Id of the region.
     pub region: RegionId,
     /// The route's epoch.
@@ -142,7 +142,7 @@ impl Suspicion {
 }
 
 /// Returns the region whose record [`check`] needs too: the source of a take-over that is not complete.
-pub fn pending_source(wanted: &Wanted, own: &Recorded) -> Option<RegionId> {
+pub fn pending_source(wanted: &RequestedOpen, own: &Recorded) -> Option<RegionId> {
     wanted.take_over.as_ref().filter(|part| own.newest_epoch() < part.epoch).map(|part| part.source)
 }
 
@@ -150,7 +150,7 @@ pub fn pending_source(wanted: &Wanted, own: &Recorded) -> Option<RegionId> {
 ///
 /// # Errors
 /// [`Misfit::OtherRegion`].
-pub fn check_owner(wanted: &Wanted, own: &Recorded) -> Result<(), Misfit> {
+pub fn check_owner(wanted: &RequestedOpen, own: &Recorded) -> Result<(), Misfit> {
     let is_other = match (&wanted.keys, own.newest()) {
         // A region's first key never changes.
         (Some(keys), Some((_, had))) => !had.has_keyspace_of(keys) || had.span.start != keys.span.start,
@@ -173,7 +173,7 @@ pub fn check_owner(wanted: &Wanted, own: &Recorded) -> Result<(), Misfit> {
 ///
 /// # Errors
 /// The route does not fit the records.
-pub fn check(wanted: &Wanted, own: &Recorded, source: &Recorded) -> Result<Vec<Suspicion>, Misfit> {
+pub fn check(wanted: &RequestedOpen, own: &Recorded, source: &Recorded) -> Result<Vec<Suspicion>, Misfit> {
     check_owner(wanted, own)?;
     let mut suspicions = Vec::new();
     let Some(keys) = &wanted.keys else { return Ok(suspicions) };
@@ -195,7 +195,11 @@ pub fn check(wanted: &Wanted, own: &Recorded, source: &Recorded) -> Result<Vec<S
     Ok(suspicions)
 }
 
-fn check_source(wanted: &Wanted, part: &TakeOver, source: &Recorded) -> Result<Option<Suspicion>, Misfit> {
+fn check_source(
+    wanted: &RequestedOpen,
+    part: &TakeOver,
+    source: &Recorded,
+) -> Result<Option<Suspicion>, Misfit> {
     let Some((epoch, had)) = source.newest() else { return Ok(None) };
     if !had.has_keyspace_of(&part.keys) && Safeguard::OpenChecksOwner.is_enabled() {
         return Err(Misfit::OtherRegion(part.source));

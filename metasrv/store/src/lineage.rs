@@ -19,12 +19,13 @@ type StoreId = Box<dyn Fn() -> u64 + Send + Sync>;
 pub struct StoreIdentity {
     prefix: String,
     store: OnceLock<StoreId>,
-    seen: Mutex<Seen>,
+    seen: Mutex<KnownIdentities>,
     changes: AtomicU64,
 }
 
+/// The store's identity according to the route table's watch, and to the last direct read.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
-struct Seen {
+struct KnownIdentities {
     watched: Identity,
     read: Identity,
 }
@@ -43,13 +44,13 @@ impl StoreIdentity {
 
     /// Returns the identity of the store's content, or [`Identity::UNKNOWN`] if it has no installation.
     pub fn current(&self) -> Identity {
-        let Seen { watched, read } = *self.seen.lock();
+        let KnownIdentities { watched, read } = *self.seen.lock();
         if watched.is_known() { watched } else { read }
     }
 
     /// Returns the identity for a leader of `installation`. The watch may not have delivered that installation yet.
-    pub fn of(&self, installation: u64) -> Identity {
-        let Seen { watched, read } = *self.seen.lock();
+    pub fn for_leader(&self, installation: u64) -> Identity {
+        let KnownIdentities { watched, read } = *self.seen.lock();
         let found = [watched, read].into_iter().find(|identity| identity.installation == installation);
         found.unwrap_or(Identity::new(installation, 0))
     }
@@ -76,7 +77,7 @@ impl StoreIdentity {
         Identity::derive(installation, restore_nonce, &self.prefix, self.store.get().map_or(0, |id| id()))
     }
 
-    fn update(&self, change: impl FnOnce(&mut Seen)) {
+    fn update(&self, change: impl FnOnce(&mut KnownIdentities)) {
         let mut seen = self.seen.lock();
         let before = *seen;
         change(&mut seen);

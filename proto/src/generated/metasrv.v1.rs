@@ -3280,7 +3280,7 @@ pub struct InstallationRecord {
     /// The installation that the store held before `metactl recover` returned it to this one, or 0.
     #[prost(fixed64, tag = "5")]
     pub replaces: u64,
-    /// A random number that each restore and each recovery of an empty store draws anew. It is part of the lineage.
+    /// A random input of the lineage. Each restore, and each recovery of an empty store, generates a new nonce.
     #[prost(fixed64, tag = "6")]
     pub restore_nonce: u64,
 }

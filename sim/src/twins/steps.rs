@@ -30,7 +30,7 @@ const BOUNDS: &str = "hp";
 const LATER_BOUNDS: [&str; 3] = ["", "k", BOUNDS];
 
 /// Interval at which a wait checks its condition.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Time for an election, a registration or a failover, beyond the protocol's waits.
 pub(super) const SLACK: Duration = Duration::from_secs(4);
@@ -39,7 +39,7 @@ pub(super) const SLACK: Duration = Duration::from_secs(4);
 const RECOVERY: Duration = Duration::from_secs(60);
 
 /// Interval at which the operator looks for lost keyspaces.
-const PATIENCE: Duration = Duration::from_secs(5);
+const LOST_KEYSPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 impl World {
     /// Starts a site's etcd. Its clients will be configured with the replicas on `peers`.
@@ -209,7 +209,7 @@ impl World {
         let deadline = self.now + nanos(limit);
         loop {
             match missing(self) {
-                Some(_) if self.now < deadline => self.sleep(LOOK)?,
+                Some(_) if self.now < deadline => self.sleep(POLL_INTERVAL)?,
                 result => return Ok(result),
             }
         }
@@ -245,7 +245,7 @@ impl World {
             };
             lost.or_else(|| world.unheld_key(site)).or_else(idle)
         };
-        while let Some(what) = self.wait(PATIENCE, missing)? {
+        while let Some(what) = self.wait(LOST_KEYSPACE_CHECK_INTERVAL, missing)? {
             if Duration::from_nanos(self.now) > since + limit {
                 return Err(broken(RESUMES, format!("{limit:?} after the faults, {what}")));
             }

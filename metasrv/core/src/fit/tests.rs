@@ -72,7 +72,7 @@ impl World {
     }
 
     fn fits(&self, route: &Route) -> Result<(), Misfit> {
-        let wanted = Wanted {
+        let wanted = RequestedOpen {
             region: RegionId(route.id),
             epoch: Epoch(route.epoch),
             keys: Some(keys(&route.keys)),
@@ -306,7 +306,7 @@ fn a_route_that_was_compared_or_given_up_opens_with_any_range() {
 
 #[test]
 fn the_data_of_another_region_never_opens() {
-    let wanted = |epoch, keys, created_at_ms| Wanted {
+    let wanted = |epoch, keys, created_at_ms| RequestedOpen {
         region: RegionId(1),
         epoch: Epoch(epoch),
         keys,
@@ -314,7 +314,7 @@ fn the_data_of_another_region_never_opens() {
         created_at_ms,
         take_over: None,
     };
-    let fits = |wanted: &Wanted, own: &Recorded| check(wanted, own, &Recorded::default()).is_ok();
+    let fits = |wanted: &RequestedOpen, own: &Recorded| check(wanted, own, &Recorded::default()).is_ok();
     let own = keys(&(0..3));
     let ranged = Recorded { epoch: Epoch(1), ranges: vec![(Epoch(1), own.clone())], ..Recorded::default() };
     let plain = Recorded { epoch: Epoch(1), created_at_ms: Some(5), ..Recorded::default() };

@@ -166,13 +166,13 @@ impl ReplicaState {
     pub fn introduce(&self, leader: Option<&ActiveLeader>) -> (Identity, u64) {
         let (now, view) = (self.clock.now(), self.view.borrow());
         let (identity, term) = match leader.map(|leader| leader.leadership()) {
-            Some(own) => (self.installations.stored().of(own.installation()), Some(own.term())),
+            Some(own) => (self.installations.stored().for_leader(own.installation()), Some(own.term())),
             None => {
                 let known = view.leader.as_ref().filter(|_| view.stale_age(now).is_none());
                 (self.installations.identity(), known.map(|known| known.term))
             }
         };
-        let age = term.map(|term| u64::try_from(view.term_age(term, now).as_millis()).unwrap_or(u64::MAX));
+        let age = term.map(|term| metasrv_base::clock::millis(view.term_age(term, now)));
         (identity, age.map_or(0, |age| age.max(1)))
     }
 

@@ -131,7 +131,7 @@ pub fn refuse_other_cluster(
     node: &NodeKey,
     request: &metasrv_proto::meta::RequestHeader,
 ) -> Option<(&'static str, HeartbeatResponse)> {
-    let ours = shared.installations.stored().of(leader.leadership().installation());
+    let ours = shared.installations.stored().for_leader(leader.leadership().installation());
     let theirs = Identity::new(request.installation, request.lineage);
     let (reason, why) = if !ours.shares_installation(theirs) {
         let (theirs, ours) = (theirs.installation, ours.installation);

@@ -18,6 +18,7 @@ use futures_util::stream::FuturesUnordered;
 use metasrv_base::clock::millis;
 use metasrv_base::peer::PeerConnector;
 use metasrv_core::id::Term;
+use metasrv_core::stamp::Stamp;
 use metasrv_core::suspicion::is_majority;
 use metasrv_proto::admin::replica_client::ReplicaClient;
 use metasrv_proto::admin::{SuspectsRequest, SuspectsResponse};
@@ -58,6 +59,10 @@ async fn poll_votes(
     mut answers: watch::Receiver<Option<ProbeReply>>,
 ) {
     let (mut said, mut began_at_ms) = (false, None);
+    // The leader of another installation may take over the address, and have the same term.
+    let mut is_twin = |stamp: Stamp| {
+        stamp.term == leader.term && *began_at_ms.get_or_insert(stamp.began_at_ms) != stamp.began_at_ms
+    };
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         if answers.has_changed().unwrap_or_default()
@@ -70,8 +75,7 @@ async fn poll_votes(
                 long_lease,
                 stamp,
             }) = *answers.borrow_and_update()
-            // The leader of another installation may take over the address, and have the same term.
-            && stamp.is_none_or(|it| it.term != leader.term || *began_at_ms.get_or_insert(it.began_at_ms) == it.began_at_ms)
+            && !stamp.is_some_and(&mut is_twin)
         {
             standby.record_reply(term, came_at, lag);
             standby.metrics.lags.update(|lags| {
