@@ -118,7 +118,7 @@ impl Timing {
 }
 
 /// Maximum election TTL and region lease. A longer value is almost certainly a mistake in units.
-pub(crate) const MAX_LEASE: Duration = Duration::from_secs(3600);
+pub const MAX_LEASE: Duration = Duration::from_secs(3600);
 
 /// A timing setting that failed validation.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use metasrv_base::clock::millis;
 use metasrv_base::format::format_count;
 use metasrv_proto::admin::{RecoverRequest, RecoverResponse, RecoveredKeyspace};
 use metasrv_report::text::cell;
@@ -176,6 +177,7 @@ pub async fn run(session: &Session, args: RecoverArgs, global: &GlobalArgs) -> R
         names: names.into_iter().collect(),
         allow_gaps: args.allow_gaps,
         progress_only: false,
+        least_wait_ms: millis(args.wait),
     };
     let call = async |request: RecoverRequest| {
         let (dry_run, operations) = (request.dry_run, session.operations_for_listing());

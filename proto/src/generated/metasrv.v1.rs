@@ -3494,7 +3494,7 @@ pub struct PlacementRecord {
     pub term: u64,
 }
 /// A keyspace: a named mapping from keys to regions. The key ranges are stored in the regions' routes.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct KeyspaceRecord {
     #[prost(uint64, tag = "1")]
     pub id: u64,
@@ -3515,6 +3515,24 @@ pub struct KeyspaceRecord {
     /// Whether the keyspace gets no lease yet, because a holder of a dropped keyspace with its name may have one.
     #[prost(bool, tag = "8")]
     pub is_held: bool,
+    /// The batch of routes that a drop deletes next, or has deleted last. A new leader fences their writers before it continues.
+    #[prost(message, repeated, tag = "9")]
+    pub unfenced: ::prost::alloc::vec::Vec<UnfencedRoute>,
+}
+/// A route of a dropped keyspace, whose writer the storage must reject once the route is deleted.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnfencedRoute {
+    #[prost(uint64, tag = "1")]
+    pub cluster_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub node_id: u64,
+    #[prost(uint64, tag = "3")]
+    pub region_id: u64,
+    #[prost(uint64, tag = "4")]
+    pub epoch: u64,
+    /// The region that an unfinished merge joins with this one, and whose writer must be rejected too. 0 if there is none.
+    #[prost(uint64, tag = "5")]
+    pub merged_region_id: u64,
 }
 /// The operator settings of one node. A node without this record has none.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7619,6 +7637,9 @@ pub struct RecoverRequest {
     /// Lists no storage. Only returns `pending`, and in `warnings` the adopted regions that stay closed.
     #[prost(bool, tag = "5")]
     pub progress_only: bool,
+    /// Minimum time, from the start of its term, for which the leader waits for leases that the store has lost.
+    #[prost(uint64, tag = "6")]
+    pub least_wait_ms: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RecoverResponse {

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use metasrv_tests::cluster::Cluster;
+use metasrv_tests::datanode::Datanode;
 use metasrv_tests::metactl;
 use metasrv_tests::sidecar::{Apps, Call, Sidecar};
 use serde_json::json;
@@ -89,6 +90,32 @@ async fn a_restore_waits_for_a_lease_that_only_datanodes_remember() {
     site.cluster.start_replica(0);
     // The replica's own settings need less than 30 s.
     site.shows("status", "another 4m").await;
+}
+
+/// No process remembers a long lease, so only the operator can name it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovery_waits_for_as_long_as_the_operator_asks() {
+    for is_erased in [true, false] {
+        let mut site = start("3s").await;
+        let worker = format!("--regions 1 --work --metasrv {}", site.cluster.replicas[0].addr());
+        let owner = site.apps.start(&format!("{worker} --node-id 2")).await;
+        site.work_above(0).await;
+        metactl::on(&site.cluster, "recover --yes --wait 2d").await.fails(2, &["no lease lasts longer"]);
+        if is_erased {
+            site.cluster.etcd.as_mut().unwrap().erase().await;
+            site.shows("status -o json", "metactl recover").await;
+        } else {
+            // Without an erased store, `recover` needs a storage that can be listed.
+            site.cluster.datanodes.push(Datanode::new(1, Default::default()));
+            site.cluster.start_datanode(1);
+            site.cluster.connected(&[1, 2]).await;
+        }
+        site.metactl("recover --yes --wait 290s --timeout 25s").await;
+        owner.process.kill();
+        let _next = site.apps.start(&worker).await;
+        // The replica's own settings need less than 30 s.
+        site.shows("status", "another 4m").await;
+    }
 }
 
 /// The setting makes the longest wait outlast the test's deadline, so only the roll call can end the hold.

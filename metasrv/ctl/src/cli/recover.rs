@@ -1,9 +1,12 @@
 //! Flags of `metactl recover`.
 
+use std::time::Duration;
+
 use clap::Args;
 use metasrv_core::keyspace::check_name;
 
 use super::commands::ReasonArg;
+use super::value;
 
 /// The arguments of `metactl recover`.
 #[derive(Args)]
@@ -15,6 +18,10 @@ pub struct RecoverArgs {
     /// Bring back a keyspace although no storage has some of its keys. Those keys start empty
     #[arg(long)]
     pub allow_gaps: bool,
+    /// Minimum time for which the leader waits for old leases. Needed only if the lost leader had a higher region-lease
+    /// than all running replicas, and none of its datanodes returns
+    #[arg(long, value_name = "DURATION", value_parser = value::parse_age, default_value = "0s", hide_default_value = true)]
+    pub wait: Duration,
     /// Show the plan, and change nothing
     #[arg(long = "dry-run")]
     pub plan_only: bool,

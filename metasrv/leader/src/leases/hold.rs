@@ -40,6 +40,11 @@ impl Leases {
         }
     }
 
+    /// Assumes that leases which the store has lost can be valid for `wait` from the start of the term.
+    pub fn hold_for(&self, wait: Duration) {
+        self.term.leadership.hold().reopen(wait);
+    }
+
     /// Records the evidence in a heartbeat that a hold needs. Call this before the grant. Returns whether the process must
     /// keep reporting its leases.
     pub fn record_evidence(

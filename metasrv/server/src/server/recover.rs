@@ -18,7 +18,9 @@ use metasrv_control::ActiveLeader;
 use metasrv_control::recover::{self, Metadata, StorageContent};
 use metasrv_core::health_verdict::OPEN_TIMEOUT;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId};
+use metasrv_core::older_leases::unrecorded_wait;
 use metasrv_core::recovery::is_recovered;
+use metasrv_core::timing::{MAX_LEASE, grant_wait};
 use metasrv_leader::Node;
 use metasrv_proto::admin::{
     OfferStorageRequest, OfferStorageResponse, RecoverRequest, RecoverResponse, RecoveryRecord,
@@ -163,6 +165,7 @@ impl Recoverer {
         if request.names.len() > MAX_NAMES {
             return Err(Status::invalid_argument(format!("names: must have at most {MAX_NAMES} entries")));
         }
+        let least_wait = least_wait(&request)?;
         let leader = self.shared.leading();
         if leader.is_none() && (request.progress_only || !self.is_empty(None)) {
             grpc_status::require_leader(&self.shared)?;
@@ -183,6 +186,9 @@ impl Recoverer {
             }
         }
         let leader = grpc_status::require_leader(&self.shared)?;
+        if !request.dry_run && !least_wait.is_zero() {
+            leader.leases().hold_for(least_wait);
+        }
         let response = recover::recover(&leader, self.shared.group.mailbox(), &request).await;
         response.map_err(grpc_status::from_control_error)
     }
@@ -305,7 +311,15 @@ impl Recoverer {
                     .await;
                 dropped.map_err(|error| Status::unavailable(error.to_string()))?;
             }
-            let term = rejoin(self.store.as_ref(), &self.keys, installation, seen, plan.rebuild).await;
+            let term = rejoin(
+                self.store.as_ref(),
+                &self.keys,
+                installation,
+                seen,
+                plan.rebuild,
+                least_wait(request)?,
+            )
+            .await;
             let term = term.map_err(|error| match error {
                 RejoinError::Store(_) | RejoinError::Changed => Status::unavailable(error.to_string()),
                 _ => Status::failed_precondition(error.to_string()),
@@ -334,6 +348,19 @@ fn why_closed(leader: &ActiveLeader, node: &Node, region: RegionId, is_own: bool
         Some(node.regions.failure(region).filter(|it| now.since(it.since) > OPEN_TIMEOUT)?.why.to_string())
     };
     known.or_else(|| is_own.then(|| quarantined().or_else(failing)).flatten())
+}
+
+/// Returns the wait that the operator has asked for. Other machines time the leases, so it includes the margin for clock drift.
+fn least_wait(request: &RecoverRequest) -> Result<Duration, Status> {
+    let (wait, longest) =
+        (Duration::from_millis(request.least_wait_ms), unrecorded_wait(MAX_LEASE, MAX_LEASE));
+    if wait > longest {
+        let seconds = longest.as_secs();
+        return Err(Status::invalid_argument(format!(
+            "the wait must be at most {seconds}s, because no lease lasts longer"
+        )));
+    }
+    Ok(grant_wait(wait))
 }
 
 fn only_installation(offers: &[Offer]) -> Result<u64, Status> {

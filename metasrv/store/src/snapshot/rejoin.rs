@@ -2,13 +2,15 @@
 //!
 //! One transaction writes the installation, raises the counters as a restore does, and stores the plan that the next
 //! leader carries out. It needs no fence, because it commits only if no region was created since the store was read.
-//! The raised term has no record, so the next leader waits for the leases of the lost installation.
+//! The terms below the raised one have no records, so the next leader waits for the leases of the lost installation.
 
-use metasrv_base::clock::wall_clock_ms;
+use std::time::Duration;
+
+use metasrv_base::clock::{millis, wall_clock_ms};
 use metasrv_base::event_kind::EventKind;
 use metasrv_core::id::Term;
 use metasrv_proto::admin::{
-    CounterRecord, EventsRecord, InstallationRecord, LastChangeRecord, Rebuild, RecoveryRecord,
+    CounterRecord, EventsRecord, InstallationRecord, LastChangeRecord, Rebuild, RecoveryRecord, TermRecord,
 };
 
 use super::floors::{CounterOverflow, HighWaterMarks};
@@ -40,7 +42,7 @@ pub enum RejoinError {
 }
 
 /// Returns the store to `installation`. `seen` has the highest numbers that the datanodes and their storages know.
-/// Returns the term above which the next leader begins.
+/// Returns the term above which the next leader begins. That leader waits for at least `least_wait`.
 ///
 /// # Errors
 /// After a store error, the transaction may have been committed.
@@ -50,6 +52,7 @@ pub async fn rejoin(
     installation: u64,
     seen: HighWaterMarks,
     rebuild: Rebuild,
+    least_wait: Duration,
 ) -> Result<Term, RejoinError> {
     let there = store.list(&keys.all()).await?;
     check_empty(keys, &there)?;
@@ -99,9 +102,11 @@ pub async fn rejoin(
             record::encode(&EventsRecord { term: floors.term, at_ms, events }),
         ),
     ];
+    let wait = TermRecord { term: floors.term, unrecorded_wait_ms: millis(least_wait), ..Default::default() };
+    let wait = (!least_wait.is_zero()).then(|| (keys.term_record(Term(floors.term)), record::encode(&wait)));
     let txn = Txn {
         compares: guarded.map(unchanged).into(),
-        changes: puts.map(|(key, value)| Change::Put { key, value }).into(),
+        changes: puts.into_iter().chain(wait).map(|(key, value)| Change::Put { key, value }).collect(),
     };
     match store.commit(txn).await? {
         Outcome::Done { .. } => Ok(Term(floors.term)),
