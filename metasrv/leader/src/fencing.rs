@@ -171,11 +171,22 @@ impl Fencing {
 
     /// Returns whether a node gets only the leases that are still valid, because another process may hold its keys under
     /// routes that the store has lost.
-    pub(crate) fn is_on_hold(&self, node: &Node, now: BootTime) -> bool {
-        let fences = || self.is_storage_fenced(node) || node.process.declares_fencing();
+    pub fn is_on_hold(&self, node: &Node, now: BootTime) -> bool {
         self.term.leadership.hold().holds(node.storage.id(), now)
-            && !fences()
+            && !self.can_fence(node)
             && Safeguard::LostTermsHoldGrants.is_enabled()
+    }
+
+    /// Returns whether an open on this node shuts out earlier writers, with or without fencing mode.
+    pub fn can_fence(&self, node: &Node) -> bool {
+        self.is_storage_fenced(node) || node.process.declares_fencing()
+    }
+
+    /// Returns whether a writer of the node's regions may outlast the leases that the leader knows of. That is so in fencing
+    /// mode, and during a hold from which the storage is exempt. A node that has not reconnected may have such a storage.
+    pub(crate) fn must_fence_drops(&self, node: &Node, now: BootTime) -> bool {
+        let may_fence = self.can_fence(node) || !node.liveness.is_seen();
+        self.is_storage_fenced(node) || (may_fence && self.term.leadership.hold().is_open(now))
     }
 
     /// Returns whether the node's storage rejects its writes as soon as another process opens the region.

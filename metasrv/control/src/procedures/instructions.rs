@@ -133,8 +133,14 @@ async fn deliver(
     trace: Option<Context>,
 ) -> Delivery {
     let mut subject = instruction_name(&tell.instruction);
-    let mut instruction =
-        encode_instruction(leader.leadership().term().0, tell, route_attributes(leader, &tell.instruction));
+    let routed = route_attributes(leader, &tell.instruction);
+    // A writer that opens without its route's attributes would have no key range, and skip the checks of its storage.
+    if matches!(tell.instruction, Instruction::Upgrade { .. })
+        && (routed.is_none() || is_on_hold(leader, node))
+    {
+        return Delivery::default();
+    }
+    let mut instruction = encode_instruction(leader.leadership().term().0, tell, routed.unwrap_or_default());
     if let Instruction::Close { region, .. } = tell.instruction
         && leader.followers().follower_state(region, node).is_some()
     {
@@ -215,14 +221,16 @@ fn instruction_name(instruction: &Instruction) -> &'static str {
 }
 
 /// Returns the route attributes that a datanode needs to open the region, such as its key range and pending
-/// take-over.
-fn route_attributes(leader: &Leader, instruction: &Instruction) -> RegionTarget {
+/// take-over. Returns `None` if the route has another epoch, or the region must stay closed for now.
+fn route_attributes(leader: &Leader, instruction: &Instruction) -> Option<RegionTarget> {
     let (region, epoch) = region_and_epoch(instruction);
-    let leads = leader.nodes().route_of(region).filter(|(_, routed)| *routed == epoch);
-    let target = leads
-        .and_then(|(node, _)| leader.nodes().get(&node))
-        .and_then(|node| leader.opener().opening_targets(&node, &[Reported { region, epoch }]).pop());
-    target.unwrap_or_default()
+    let (node, _) = leader.nodes().route_of(region).filter(|(_, routed)| *routed == epoch)?;
+    leader.opener().opening_targets(&*leader.nodes().get(&node)?, &[Reported { region, epoch }]).pop()
+}
+
+/// Returns whether the node opens no region, because a holder of a lost route may still write to its storage.
+fn is_on_hold(leader: &Leader, node: &NodeKey) -> bool {
+    leader.nodes().get(node).is_some_and(|it| leader.fencing().is_on_hold(&it, leader.clock().now()))
 }
 
 fn encode_instruction(term: u64, tell: &AddressedInstruction, routed: RegionTarget) -> admin::Instruction {
