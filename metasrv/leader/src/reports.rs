@@ -132,6 +132,7 @@ impl Reports {
                 entry.health.record_disconnect(now);
             }
             entry.liveness.record_disconnect();
+            entry.regions.record_disconnect();
             self.nodes.save_states(node, &mut entry);
         }
         if self.fencing.is_relied_on() {

@@ -61,6 +61,18 @@ async fn a_process_is_recorded_before_it_is_granted_anything() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_open_is_repeated_at_once_after_its_stream_has_ended() {
+    let store = Arc::new(MemoryStore::default());
+    routes(&store, 1, 1..3).await;
+    let (leader, _tasks) = lead(&store).await;
+    assert_eq!(identify(&leader, 1, 7).await, ProcessStatus::Current);
+    let to_open = || grant(&leader, &node(1), process(7), Vec::new()).unwrap().to_open;
+    assert_eq!((to_open(), to_open()), (reported(1..3, 3), Vec::new()));
+    leader.reports().on_disconnect(&node(1));
+    assert_eq!(to_open(), reported(1..3, 3));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_successor_waits_for_the_lease_and_gets_raised_epochs() {
     let store = Arc::new(MemoryStore::default());
     routes(&store, 1, 1..301).await;

@@ -175,6 +175,11 @@ impl Regions {
         self.openings.reset();
     }
 
+    /// Records the end of the node's stream, which may have lost an instruction to open regions.
+    pub(crate) fn record_disconnect(&mut self) {
+        self.openings.rerouted();
+    }
+
     /// Returns those of the `missing` regions that the node is instructed to open now.
     pub(crate) fn plan_openings(
         &mut self,
