@@ -27,7 +27,7 @@ impl Mutation {
     /// Returns every mutation that the simulation must detect.
     pub fn all() -> impl Iterator<Item = Mutation> {
         let rules = Rule::SIMULATION.iter().copied().map(Mutation::Without);
-        let safeguards = Safeguard::SIMULATION.iter().copied().map(Mutation::WithoutSafeguard);
+        let safeguards = safeguards().map(Mutation::WithoutSafeguard);
         rules.chain(safeguards).chain(Plant::ALL.into_iter().map(Mutation::With))
     }
 
@@ -38,7 +38,7 @@ impl Mutation {
     pub fn named(name: &str) -> Result<Mutation, String> {
         let rule = Rule::ALL.iter().find(|rule| rule.name() == name);
         let plant = Plant::from_str(name, true).ok().map(Mutation::With);
-        let safeguard = Safeguard::SIMULATION.iter().find(|rule| rule.name() == name).copied();
+        let safeguard = safeguards().find(|rule| rule.name() == name);
         let found =
             rule.map(|rule| Mutation::Without(*rule)).or(safeguard.map(Mutation::WithoutSafeguard)).or(plant);
         found.ok_or_else(|| format!("no rule and no mistake is called {name:?}"))
@@ -118,6 +118,12 @@ impl Mutation {
             )),
         }
     }
+}
+
+/// Returns the safeguards that only the simulation checks, and then the others that the phase of twins checks.
+fn safeguards() -> impl Iterator<Item = Safeguard> {
+    let others = crate::twins::rules().filter(|rule| !Safeguard::SIMULATION.contains(rule));
+    Safeguard::SIMULATION.iter().copied().chain(others)
 }
 
 /// Runs seeds until one fails, and returns that seed and the invariant that it violated.

@@ -90,6 +90,8 @@ async fn an_emptied_etcd_is_no_new_installation() {
     assert!(skipped.code == 0 && skipped.said.contains("nothing was saved"), "{skipped:?}");
     assert!(["b.snapshot", "other/b.snapshot"].iter().all(|file| !cluster.directory().join(file).exists()));
     metactl::on(&cluster, "region create --count 1").await.fails(5, &["snapshot restore", "#give-up-data"]);
+    let create = "keyspace create users --hash --regions 1";
+    metactl::on(&cluster, create).await.fails(5, &["snapshot restore", "#give-up-data"]);
 
     for replica in &mut cluster.replicas[..2] {
         replica.terminate(LONG).await;

@@ -81,13 +81,25 @@ const ROTATION: [Scenario; 10] = [
     Scenario::Rollback,
 ];
 
+/// The rules whose removal this phase detects, each with its scenario and storage. The model or a unit test also checks most.
+const RULES: [(Safeguard, Scenario, Kind); 6] = [
+    (Safeguard::RequestNamesInstallation, Scenario::DatanodeAddress, Kind::Fencing),
+    (Safeguard::UnnamedStorageIsPrivate, Scenario::PrivateDisks, Kind::Private),
+    (Safeguard::DroppedHoldersAreAwaited, Scenario::Recreation, Kind::Singleton),
+    (Safeguard::LostTermsHoldGrants, Scenario::Rollback, Kind::Singleton),
+    (Safeguard::ColdLeaderHolds, Scenario::Rollback, Kind::Singleton),
+    (Safeguard::StampsShowRollback, Scenario::Rollback, Kind::Singleton),
+];
+
+/// Returns the rules whose removal this phase detects.
+pub fn rules() -> impl Iterator<Item = Safeguard> {
+    RULES.into_iter().map(|(rule, ..)| rule)
+}
+
 /// Returns the scenario and the storage that detect a mutation, or `None` if another phase detects it.
 fn detector(mutation: Mutation) -> Option<(Scenario, Kind)> {
-    let Mutation::WithoutSafeguard(safeguard) = mutation else { return None };
-    match safeguard {
-        Safeguard::RequestNamesInstallation => Some((Scenario::DatanodeAddress, Kind::Fencing)),
-        _ => None,
-    }
+    let found = RULES.into_iter().find(|(rule, ..)| mutation == Mutation::WithoutSafeguard(*rule));
+    found.map(|(_, scenario, kind)| (scenario, kind))
 }
 
 /// Returns whether only this phase can detect a mutation.

@@ -133,6 +133,23 @@ async fn a_write_fails_once_the_store_lacks_the_last_change() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_transaction_of_only_deletes_is_a_change_unless_the_store_is_full() {
+    let (store, _, fenced) = setup(&[]).await;
+    let fenced = fenced.with_last_change("/last".to_owned(), Vec::new());
+    let created_at = fenced.commit_change(vec![put("/a", "1")]).await.unwrap();
+    let delete = Write { change: Change::Delete { key: "/a".to_owned() }, expected_mod_revision: created_at };
+    let deleted_at = fenced.commit_change(vec![delete.clone()]).await.unwrap();
+    let stored = store.get("/last").await.unwrap().unwrap();
+    assert_eq!((fenced.last_change(), stored.mod_revision), (deleted_at, deleted_at));
+
+    let (store, _, fenced) = setup(&[CallOutcome::Full]).await;
+    let fenced = fenced.with_last_change("/last".to_owned(), Vec::new());
+    let expected_mod_revision = store.inner.put("/a".to_owned(), Vec::new()).await;
+    fenced.commit_change(vec![Write { expected_mod_revision, ..delete }]).await.unwrap();
+    assert_eq!((store.get("/a").await.unwrap(), fenced.last_change()), (None, 0));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lost_answer_is_settled_by_sending_the_same_again() {
     for lost in [CallOutcome::RequestLost, CallOutcome::AnswerLost] {
         let (store, _, fenced) = setup(&[lost, lost, CallOutcome::NotSent, CallOutcome::Full]).await;
