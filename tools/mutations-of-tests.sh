@@ -150,6 +150,7 @@ try RollbackHoldsUnlisted metasrv-control fleet::rollback::a_lost_split_on_a_sto
 try StoredIdsAreChecked metasrv-control fleet::rollback::a_stored_id
 try ReportedIdsCount metasrv-control fleet::rollback::an_open_region
 try UncheckedRoutesAreHeld metasrv-control fleet::restore::keys_that_cannot_be_checked
+try DropFenceOutlivesLeader metasrv-control fleet::drops
 
 # The model or the simulation sees these rules too. The procedure runner's tests must notice them in the real control loop.
 for pair in UndoRaisesEpoch:faults SourceIsWaitedFor:faults GapIsWithheld:faults UnknownIsSettled:faults WritesCompareRevisions:undone; do

@@ -248,6 +248,7 @@ rules! {
         StoredIdsAreChecked = "a leader issues a region id only after it has checked the storages for higher ones",
         ReportedIdsCount = "a region that a datanode has open under an id that was never issued proves a rollback",
         UncheckedRoutesAreHeld = "a restored route that the storage cannot confirm stays closed until an operator confirms it",
+        DropFenceOutlivesLeader = "a new leader fences the regions that an interrupted drop of a keyspace has deleted",
     }
     /// Rules that the interruption test checks on a real storage.
     INTERRUPTIONS {

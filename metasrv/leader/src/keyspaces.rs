@@ -5,10 +5,10 @@
 //! | --- | --- | --- |
 //! | creating | not all regions exist yet | deletes the keyspace |
 //! | ready | all regions exist | none |
-//! | dropping | regions are being deleted in batches | finishes the deletion |
+//! | dropping | regions are being deleted in batches | fences the last batch again, and finishes the deletion |
 //!
-//! Only one keyspace is created or dropped at a time. A new keyspace gets no lease while a holder of a dropped one with its
-//! name may have one.
+//! Only one keyspace is created or dropped at a time. A new keyspace gets no lease while a holder of a dropped or lost one
+//! with its name may have one.
 
 mod holders;
 mod holds;
@@ -24,6 +24,7 @@ use metasrv_base::format::unknown_name;
 use metasrv_core::catalog::{Entry, drop_epoch};
 use metasrv_core::dropped::inherits_hold;
 use metasrv_core::grant::Reported;
+use metasrv_core::guard::Safeguard;
 use metasrv_core::id::{ClusterId, Epoch, NodeKey, RegionId, Role};
 use metasrv_core::keyspace::{even_bounds, ranges, regions_per_node};
 use metasrv_core::placement::serves;
@@ -43,6 +44,7 @@ use parking_lot::RwLock;
 use crate::followers::Followers;
 use crate::mailbox::Pushers;
 use crate::nodes::{Node, NodeTable};
+use crate::recovery::Recovery;
 use crate::routes::{
     CreateError, DedicatedStorages, NewRegions, RangeRegion, RelocateError, RouteEdit, Routes,
 };
@@ -140,6 +142,7 @@ pub struct Keyspaces {
     term: TermHandles,
     nodes: Arc<NodeTable>,
     followers: Arc<Followers>,
+    recovery: Arc<Recovery>,
     routes: Arc<Routes>,
 }
 
@@ -148,6 +151,7 @@ impl Keyspaces {
         term: &TermHandles,
         nodes: &Arc<NodeTable>,
         followers: &Arc<Followers>,
+        recovery: &Arc<Recovery>,
         routes: &Arc<Routes>,
         records: KeyspaceRecords,
     ) -> Keyspaces {
@@ -162,6 +166,7 @@ impl Keyspaces {
             term: term.clone(),
             nodes: Arc::clone(nodes),
             followers: Arc::clone(followers),
+            recovery: Arc::clone(recovery),
             routes: Arc::clone(routes),
         }
     }
@@ -233,12 +238,14 @@ impl Keyspaces {
         };
         // Check placement first, so that nothing is written if no datanode can take the regions.
         self.routes.wait_for_known_nodes(pushers, &wanted).await;
-        self.routes.place_regions(pushers, &wanted).await.map_err(|error| {
+        let targets = self.routes.place_regions(pushers, &wanted).await.map_err(|error| {
             match (error, self.zone_warning(cluster, &zones)) {
                 (CreateError::Excluded(why), Some(zones)) => CreateError::Excluded(format!("{why}; {zones}")),
                 (error, _) => error,
             }
         })?;
+        // The check of the storages can reveal a rollback, after which the keyspace is held.
+        self.routes.wait_for_unused_ids(&targets.into_iter().collect()).await.map_err(CreateError::from)?;
         let mut record = KeyspaceRecord {
             id,
             hashed: hashed.is_some(),
@@ -247,7 +254,8 @@ impl Keyspaces {
             reason: reason.clone(),
             term: self.term.number().0,
             settings,
-            is_held: self.must_hold(&name, id),
+            is_held: self.must_hold(&name, id) || self.recovery.may_have_lost_writers(),
+            unfenced: Vec::new(),
         };
         self.write_keyspace(&mut known, &name, &record, None).await?;
         self.begin_hold(&name, &record);
@@ -366,6 +374,7 @@ impl Keyspaces {
             term: self.term.number().0,
             settings: None,
             is_held: self.must_hold(name, range.keyspace_id),
+            unfenced: Vec::new(),
         };
         self.begin_hold(name, &value);
         let change = Change::Put { key: self.term.keys().keyspace(name), value: record::encode(&value) };
@@ -452,9 +461,12 @@ impl Keyspaces {
 
     /// Drops all regions of a keyspace, then its record.
     async fn delete_keyspace(&self, known: &mut KeyspaceRecords, name: &str) -> Result<usize, KeyspaceError> {
-        let Some(Versioned { value: record, revision }) = known.get(name).cloned() else { return Ok(0) };
+        let Some(mut record) = known.get(name).map(|held| held.value.clone()) else { return Ok(0) };
         self.term.writer.record_incomplete_drop().await?;
         self.dropped.review();
+        if Safeguard::DropFenceOutlivesLeader.is_enabled() {
+            self.routes.fence_deleted_routes(&record.unfenced).await;
+        }
         let regions = self.keyspace_regions(record.id);
         if let Some(epoch) = regions.iter().map(|(.., epoch)| drop_epoch(*epoch)).max() {
             // The state of the record already keeps the keyspace from being used again.
@@ -468,13 +480,18 @@ impl Keyspaces {
             let regions = self.keyspace_regions(record.id);
             if regions.is_empty() {
                 let change = Change::Delete { key: self.term.keys().keyspace(name) };
-                self.term.writer.commit(vec![Write { change, expected_mod_revision: revision }]).await?;
+                let expected_mod_revision = known.get(name).map_or(0, |held| held.revision);
+                self.term.writer.commit(vec![Write { change, expected_mod_revision }]).await?;
                 known.remove(name);
                 self.nodes.release_keyspace(record.id);
                 self.refresh_cache(known);
                 return Ok(dropped);
             }
             for chunk in regions.chunks(self.term.writer.batch_size()) {
+                record.unfenced = self.routes.routes_to_fence(chunk);
+                if !record.unfenced.is_empty() {
+                    self.write_keyspace(known, name, &record, None).await?;
+                }
                 match self.routes.drop_regions(chunk, &format!("keyspace {name} was dropped")).await {
                     Ok(writers) => {
                         self.dropped.add(name, record.id, writers);

@@ -84,7 +84,8 @@ impl Leader {
         let pacing = Arc::new(Pacing::new(&term, &nodes, &fencing, adaptive_lease));
         let quarantine = Arc::new(Quarantine::new(&term, &nodes, &followers));
         let routes = Arc::new(Routes::new(&term, &nodes, &fencing, &followers, &recovery, stored.counter));
-        let keyspaces = Arc::new(Keyspaces::new(&term, &nodes, &followers, &routes, stored.keyspaces));
+        let keyspaces =
+            Arc::new(Keyspaces::new(&term, &nodes, &followers, &recovery, &routes, stored.keyspaces));
         let opener = Arc::new(Opener::new(&term, &nodes, &fencing, &recovery, &quarantine));
         Leader {
             leases: Leases::new(&term, lease_key, &nodes, &fencing, &recovery, &opener),

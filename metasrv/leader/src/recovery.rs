@@ -34,6 +34,8 @@ pub struct RecoveryStatus {
     pub warnings: Vec<String>,
     /// Description of the pending step of a recovery. `None` if no recovery is in progress.
     pub pending: Option<String>,
+    /// Whether a storage may have regions that a rollback has lost, and whose writers are not fenced yet.
+    pub has_unfenced_regions: bool,
     /// Whether the store is known never to have been restored or recovered.
     pub is_complete: bool,
     /// Regions whose storage lacks the state that they have served, each with the datanode's error.
@@ -81,6 +83,15 @@ impl Recovery {
     pub(crate) fn is_held(&self, node: &Node, region: RegionId) -> bool {
         node.regions.get(&region).is_some_and(|route| route.awaits_recovery())
             && self.status().held.contains_key(&region)
+    }
+
+    /// Returns whether a keyspace that a rollback has lost may still have a writer on a storage that fences. Such a storage is
+    /// exempt from the hold for lost leases, so a new keyspace must wait.
+    pub(crate) fn may_have_lost_writers(&self) -> bool {
+        let status = self.status();
+        let is_pending = status.has_unfenced_regions || status.rollback.proof.is_some();
+        drop(status);
+        is_pending && self.term.leadership.hold().is_open(self.term.now())
     }
 
     /// Reads the record that a restore leaves. An unreadable record counts as an empty one.

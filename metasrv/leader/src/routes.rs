@@ -32,6 +32,7 @@ use crate::term::TermHandles;
 pub use create::{CreateError, NewRegions, no_candidate_reason};
 pub(crate) use dedicated::DedicatedStorages;
 pub use drop::LastWriter;
+pub(crate) use drop::fence_epoch;
 pub use edits::RouteEdit;
 pub use ranges::{RangeRegion, SplitOrigin};
 pub(crate) use region_ids::RegionIdCounter;

@@ -1,7 +1,7 @@
 //! Fences the last writer of a dropped region in its storage, and records the drop there.
 //!
 //! With fencing on, a partitioned datanode never learns of a drop, and would keep acknowledging writes that
-//! are never read. So a datanode with the same storage opens the region under the next epoch, which no route
+//! are never read. So a datanode with the same storage opens the region under a higher epoch, which no route
 //! will ever have. That datanode gets no lease for the region, and its next heartbeat response closes it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ use crate::context::Context;
 use crate::context::storage_calls::{add_to_catalog, call, is_fenced};
 use crate::context::tasks::Tasks;
 use metasrv_leader::mailbox::HeartbeatMailbox;
-use metasrv_leader::{Leader, Reply, answer};
+use metasrv_leader::{Leader, Node, Reply, answer};
 
 /// Maximum number of datanodes that are tried, one after another.
 const MAX_FENCE_ATTEMPTS: usize = 3;
@@ -26,7 +26,7 @@ const MAX_FENCE_ATTEMPTS: usize = 3;
 /// Time limit for one datanode to fence the regions.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time for which a new leader waits for a datanode that can record a drop.
+/// Time for which a new leader waits for a datanode that can fence or record a drop.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 const RECONNECT_POLL: Duration = Duration::from_millis(50);
@@ -38,13 +38,12 @@ pub struct DroppedRegionFencer {
 }
 
 impl DroppedRegionFencer {
-    /// Raises the storage epoch of each dropped region above its last writer's. Replies when that is done, or
+    /// Raises the storage epoch of each dropped region to the given one. Replies when that is done, or
     /// when every attempt has failed.
     pub fn fence(&mut self, cx: &Context, dropped: Vec<(NodeKey, RegionId, Epoch)>, reply: Reply<()>) {
         let mut by_node: BTreeMap<NodeKey, Vec<RegionTarget>> = BTreeMap::new();
         for (node, region, epoch) in dropped {
-            let target =
-                RegionTarget { region_id: region.0, epoch: epoch.next().0, ..RegionTarget::default() };
+            let target = RegionTarget { region_id: region.0, epoch: epoch.0, ..RegionTarget::default() };
             by_node.entry(node).or_default().push(target);
         }
         let (leader, mailbox) = (Arc::clone(&cx.leader), Arc::clone(&cx.mailbox));
@@ -73,23 +72,7 @@ impl DroppedRegionFencer {
 }
 
 async fn record_drop(leader: &Leader, mailbox: &HeartbeatMailbox, storage: &str, entries: &BTreeSet<String>) {
-    let (nodes, deadline) = (leader.nodes(), leader.clock().now() + RECONNECT_TIMEOUT);
-    let mut found = Vec::new();
-    while found.is_empty() {
-        let (now, mut is_awaited) = (leader.clock().now(), false);
-        for entry in nodes.iter().filter(|entry| **entry.storage.id() == *storage) {
-            is_awaited |= leader.nodes().contact(&entry, now) == Contact::Awaited;
-            let is_able = entry.storage.info().has_catalog && nodes.is_alive(&entry, now);
-            found.extend(is_able.then_some(*entry.key()));
-        }
-        if found.is_empty() && (!is_awaited || now >= deadline) {
-            return;
-        }
-        if found.is_empty() {
-            tokio::time::sleep(RECONNECT_POLL).await;
-        }
-    }
-    found.sort_unstable();
+    let found = wait_for_nodes(leader, mailbox, storage, |node| node.storage.info().has_catalog).await;
     for node in found.iter().take(MAX_FENCE_ATTEMPTS) {
         match add_to_catalog(leader, mailbox, node, entries.iter().cloned().collect()).await {
             Ok(()) => return,
@@ -104,7 +87,16 @@ async fn raise_epochs(
     writer: NodeKey,
     mut left: Vec<RegionTarget>,
 ) {
-    for node in nodes_sharing_storage(leader, mailbox, writer) {
+    let storage = leader.nodes().get(&writer).map(|entry| Arc::clone(entry.storage.id()));
+    let mut found = match storage {
+        Some(storage) => {
+            wait_for_nodes(leader, mailbox, &storage, |node| leader.fencing().can_fence(node)).await
+        }
+        None => Vec::new(),
+    };
+    // The writer comes first, because it has the regions open.
+    found.sort_by_key(|node| *node != writer);
+    for node in found.into_iter().take(MAX_FENCE_ATTEMPTS) {
         let action = wire::open_regions(leader.leadership().term(), left.clone()).action;
         if let Ok(outcomes) = call(leader, mailbox, &node, ("fence_dropped", FENCE_TIMEOUT), action).await {
             let raised: BTreeSet<u64> =
@@ -117,22 +109,31 @@ async fn raise_epochs(
     }
     tracing::warn!(
         node = %writer, regions = left.len(),
-        "failed to fence dropped regions; their last datanode can write to them until it reconnects or \
-         is stopped"
+        "failed to fence dropped regions; on a storage that fences, their last datanode may write to them until it \
+         reconnects or is stopped"
     );
 }
 
-/// Returns the live, connected datanodes that share the writer's storage. The writer comes first, because it
-/// has the regions open.
-fn nodes_sharing_storage(leader: &Leader, mailbox: &HeartbeatMailbox, writer: NodeKey) -> Vec<NodeKey> {
-    let (nodes, now) = (leader.nodes(), leader.clock().now());
-    let storage = nodes.get(&writer).map(|entry| Arc::clone(entry.storage.id()));
-    let same = nodes
-        .iter()
-        .filter(|entry| Some(entry.storage.id()) == storage.as_ref() && nodes.is_alive(entry, now));
-    let mut found: Vec<NodeKey> = same.map(|entry| *entry.key()).collect();
-    found.retain(|node| mailbox.pushers().is_connected(node));
-    found.sort_unstable_by_key(|node| (*node != writer, *node));
-    found.truncate(MAX_FENCE_ATTEMPTS);
-    found
+/// Returns the live, connected datanodes of a storage that are able to do a task, in order. If there is none, a new leader
+/// waits for the datanodes that have not reconnected yet.
+async fn wait_for_nodes(
+    leader: &Leader,
+    mailbox: &HeartbeatMailbox,
+    storage: &str,
+    is_able: impl Fn(&Node) -> bool,
+) -> Vec<NodeKey> {
+    let (nodes, deadline) = (leader.nodes(), leader.clock().now() + RECONNECT_TIMEOUT);
+    loop {
+        let (now, mut is_awaited, mut found) = (leader.clock().now(), false, Vec::new());
+        for entry in nodes.iter().filter(|entry| **entry.storage.id() == *storage) {
+            is_awaited |= nodes.contact(&entry, now) == Contact::Awaited;
+            found.extend((is_able(&entry) && nodes.is_alive(&entry, now)).then_some(*entry.key()));
+        }
+        found.retain(|node| mailbox.pushers().is_connected(node));
+        if !found.is_empty() || !is_awaited || now >= deadline {
+            found.sort_unstable();
+            return found;
+        }
+        tokio::time::sleep(RECONNECT_POLL).await;
+    }
 }

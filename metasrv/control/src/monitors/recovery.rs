@@ -222,7 +222,9 @@ fn is_compared(record: &RecoveryRecord, storage: &str) -> bool {
 fn report_pending(leader: &Leader, states: &StorageStates, record: &RecoveryRecord) -> bool {
     let is_pending = record.is_rolled_back
         && states.iter().any(|(id, state)| state.lister().is_some() && !is_compared(record, id));
-    leader.recovery().status().pending = is_pending.then(|| rollback::PENDING.to_owned());
+    let mut status = leader.recovery().status();
+    (status.pending, status.has_unfenced_regions) =
+        (is_pending.then(|| rollback::PENDING.to_owned()), is_pending);
     is_pending
 }
 
@@ -338,8 +340,8 @@ impl StorageComparison<'_> {
         reshape::release(self.leader, self.mailbox, routes, Epoch(0)).await.map_err(|error| error.to_string())
     }
 
-    /// Returns the stored regions without a route: those of `keyspaces` that are not fenced yet, and those
-    /// that were created after the snapshot outside of any known keyspace.
+    /// Returns the stored regions without a route: those of `keyspaces` or of a later drop that are not fenced yet, and
+    /// those that were created after the snapshot outside of any known keyspace.
     fn unrouted_regions(
         &self,
         listing: &StorageListing,
@@ -374,6 +376,8 @@ impl StorageComparison<'_> {
                 _ if routed.contains(id) => continue,
                 Some(keyspace) if keyspaces.contains(&keyspace) && !is_fenced => &mut ended,
                 Some(keyspace) if known.contains(&keyspace) => continue,
+                // No leader may have waited for the last writer of this region, or fenced it.
+                Some(_) if saved_region_id < id.0 && dropped.contains(id) && !is_fenced => &mut ended,
                 _ if is_later && (keyspace.is_some() || stored.unrecorded_writes) => &mut orphans,
                 _ => continue,
             };

@@ -52,7 +52,7 @@ pub async fn call<M, T>(
 pub enum LeaderRequest {
     /// Returns the scheduling state of all datanodes, for placing new regions.
     ListScheduling(Reply<BTreeMap<NodeKey, NodeScheduling>>),
-    /// Fences the last writers of dropped regions. Each entry has the writer, the region and its last epoch.
+    /// Fences the last writers of dropped regions. Each entry has the writer, the region and the epoch of the fence.
     FenceDropped(Vec<(NodeKey, RegionId, Epoch)>, Reply<()>),
     /// Adds entries to the catalogs of the storages with these ids.
     RecordDrops(BTreeMap<Arc<str>, BTreeSet<String>>, Reply<()>),

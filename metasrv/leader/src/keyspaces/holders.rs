@@ -16,7 +16,7 @@ use metasrv_proto::meta::mailbox_message::Payload;
 
 use super::Keyspaces;
 use crate::mailbox::HeartbeatMailbox;
-use crate::routes::LastWriter;
+use crate::routes::{LastWriter, fence_epoch};
 
 /// Interval at which a holder's exit and lease are checked, and a failed instruction is repeated.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -79,8 +79,8 @@ impl Keyspaces {
     async fn confirm_stop(&self, mailbox: &HeartbeatMailbox, writer: &LastWriter) {
         let close = |regions| Action::CloseRegions(CloseRegions { regions });
         let drain = |regions| Action::DowngradeRegions(DowngradeRegions { regions });
-        // The drop may have opened a region under the next epoch, to fence it.
-        let closed = writer.regions.iter().map(|(region, epoch)| (*region, epoch.next()));
+        // The drop may have opened a region under a higher epoch, to fence it.
+        let closed = writer.regions.iter().map(|(region, epoch)| (*region, fence_epoch(*epoch)));
         self.repeat_until_done(mailbox, writer, closed.collect(), close).await;
         let drained = writer.regions.iter().map(|(region, _)| (*region, Epoch(0)));
         self.repeat_until_done(mailbox, writer, drained.collect(), drain).await;

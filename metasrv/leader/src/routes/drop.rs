@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use metasrv_core::catalog;
 use metasrv_core::dropped::DroppedLease;
-use metasrv_core::id::{Epoch, Incarnation, NodeKey, RegionId};
+use metasrv_core::guard::{self, Rule};
+use metasrv_core::id::{ClusterId, Epoch, Incarnation, NodeId, NodeKey, RegionId};
+use metasrv_proto::admin::UnfencedRoute;
 use metasrv_store::schema::event;
 use metasrv_store::schema::region::Region;
 use metasrv_store::store::Change;
@@ -13,6 +15,12 @@ use metasrv_store::store::fenced::{CommitError, Write};
 
 use super::{RelocateError, Routes};
 use crate::channels::LeaderRequest;
+
+/// Returns the epoch under which a dropped region is fenced. It also exceeds the epochs that a rollback of the store may have
+/// lost, and stays below the [`catalog::drop_epoch`].
+pub(crate) fn fence_epoch(routed: Epoch) -> Epoch {
+    Epoch(routed.0.midpoint(catalog::drop_epoch(routed).0))
+}
 
 /// A process that may still write to dropped regions.
 #[derive(Debug)]
@@ -70,7 +78,7 @@ impl Routes {
                 return Err(error.into());
             }
         }
-        let (mut to_fence, mut to_record) = (Vec::new(), Vec::new());
+        let (unfenced, mut to_record) = (self.routes_to_fence(regions), Vec::new());
         let mut writers: BTreeMap<NodeKey, LastWriter> = BTreeMap::new();
         for (node, region, epoch) in regions {
             if let Some(mut entry) = self.nodes.get_mut(node) {
@@ -91,26 +99,51 @@ impl Routes {
                     writer.lease = DroppedLease { has_stopped: entry.is_dead(), ..lease };
                     writer.regions.extend(std::iter::once(*region).chain(merged).map(|it| (it, *epoch)));
                 }
-                if is_fenced && *entry.storage_of(*region) == **entry.storage.id() {
-                    to_fence.push((*node, *region, *epoch));
-                    let merged = merged.filter(|_| {
-                        metasrv_core::guard::enabled(metasrv_core::guard::Rule::DropFencesSource)
-                    });
-                    to_fence.extend(merged.map(|source| (*node, source, *epoch)));
-                }
                 self.nodes.remove_route(node, &mut entry, *region);
             }
             self.term.metrics.regions.dec();
             tracing::info!(term = %self.term.number(), %region, %node, %epoch, why, "region dropped");
         }
         drop(serial);
-        self.fence_dropped(to_fence).await;
+        self.fence_deleted_routes(&unfenced).await;
         self.record_drops(to_record.into_iter()).await;
         Ok(writers.into_values().collect())
     }
 
+    /// Returns those of these routes whose writers only the storage can stop.
+    pub(crate) fn routes_to_fence(&self, routes: &[(NodeKey, RegionId, Epoch)]) -> Vec<UnfencedRoute> {
+        let to_fence = |(node, region, epoch): &(NodeKey, RegionId, Epoch)| {
+            let entry = self.nodes.get(node)?;
+            let merged = entry.regions.get(region).and_then(Region::merged_source);
+            let merged = merged.filter(|_| guard::enabled(Rule::DropFencesSource));
+            let is_own = *entry.storage_of(*region) == **entry.storage.id();
+            (is_own && self.fencing.must_fence_drops(&entry, self.term.now())).then(|| UnfencedRoute {
+                cluster_id: node.cluster.0,
+                node_id: node.id.0,
+                region_id: region.0,
+                epoch: epoch.0,
+                merged_region_id: merged.map_or(0, |source| source.0),
+            })
+        };
+        routes.iter().filter_map(to_fence).collect()
+    }
+
+    /// Fences the writers of those of these routes that are deleted. A stored epoch above an existing route's would look
+    /// like a rollback of the store.
+    pub(crate) async fn fence_deleted_routes(&self, routes: &[UnfencedRoute]) {
+        let deleted = routes.iter().filter(|it| self.nodes.route_of(RegionId(it.region_id)).is_none());
+        let to_fence = deleted.flat_map(|it| {
+            let node = NodeKey::datanode(ClusterId(it.cluster_id), NodeId(it.node_id));
+            let regions = [it.region_id, it.merged_region_id].into_iter().filter(|id| *id != 0);
+            regions.map(move |id| (node, RegionId(id), Epoch(it.epoch)))
+        });
+        self.fence_dropped(to_fence.collect()).await;
+    }
+
     /// Has the storages reject the last writers of dropped regions, if a datanode of each is connected.
     pub(crate) async fn fence_dropped(&self, to_fence: Vec<(NodeKey, RegionId, Epoch)>) {
+        let to_fence =
+            Vec::from_iter(to_fence.into_iter().map(|(node, region, at)| (node, region, fence_epoch(at))));
         if !to_fence.is_empty()
             && let Err(error) =
                 self.term.control.request(|reply| LeaderRequest::FenceDropped(to_fence, reply)).await

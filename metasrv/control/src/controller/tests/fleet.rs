@@ -6,6 +6,7 @@
 mod applications;
 mod balance;
 mod capacity;
+mod drops;
 mod followers;
 mod impairment;
 mod long_leases;

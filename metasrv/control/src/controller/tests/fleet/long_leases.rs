@@ -31,7 +31,7 @@ async fn lengths(world: &World) -> (u64, u64) {
 }
 
 /// Ends the term, and puts an earlier content of the store back.
-async fn roll_back(world: &World, backup: Page) {
+pub(super) async fn roll_back(world: &World, backup: Page) {
     world.leader().end();
     let present = world.store.list(&keys().all()).await.unwrap().records;
     let deletes = present.into_iter().map(|it| Change::Delete { key: it.key });

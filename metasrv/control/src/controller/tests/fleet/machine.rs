@@ -35,6 +35,8 @@ pub(super) struct Spec {
     pub info: NodeInfo,
     pub storage: &'static str,
     pub fences: bool,
+    /// Whether the datanode can write past its leases. `None` if it does not tell.
+    pub writes_until_refused: Option<bool>,
     pub checks_storage: bool,
     pub listens: bool,
     /// Whether the datanode cannot serve without the keyspace that `info` names.
@@ -51,6 +53,7 @@ impl Default for Spec {
             info: NodeInfo::default(),
             storage: "shared",
             fences: true,
+            writes_until_refused: None,
             checks_storage: true,
             listens: true,
             needs_keyspace: false,
@@ -82,6 +85,8 @@ pub(super) struct Machine {
     pub is_ready: bool,
     /// The last stamp that the process has received.
     pub stamp: Option<Box<metasrv_proto::admin::Stamp>>,
+    /// The regions that the process has opened on an instruction, each with its last epoch.
+    pub opened: BTreeMap<RegionId, Epoch>,
 }
 
 impl Machine {
@@ -192,6 +197,9 @@ impl Machines {
         tokio::time::sleep(Duration::from_millis(20)).await;
         let mut running = self.running.lock();
         let Some(machine) = running.get_mut(&id).filter(|it| !it.hangs() && !it.is_frozen) else { return };
+        if let Some(Action::OpenRegions(open)) = &instruction.action {
+            machine.opened.extend(open.regions.iter().map(|it| (RegionId(it.region_id), Epoch(it.epoch))));
+        }
         let reply = match (&instruction.action, &machine.spec.listing) {
             (Some(Action::ListStoredRegions(query)), Some(listing)) => {
                 let page = listing.iter().filter(|stored| stored.region_id > query.after_region_id);
@@ -231,7 +239,8 @@ impl Machines {
             supports_ranges: true,
             ..Default::default()
         };
-        let handshake = Handshake { storage: spec.storage, abilities, ..Default::default() };
+        let Spec { storage, writes_until_refused, .. } = spec;
+        let handshake = Handshake { storage, abilities, writes_until_refused, ..Default::default() };
         leader.registrar().identify(&node, process, &addr, handshake, Duration::from_secs(1)).await;
         let (mut running, now) = (self.running.lock(), self.clock.now());
         let Some(machine) = running.get_mut(&id).filter(|it| !it.is_frozen && !self.is_doomed(it)) else {

@@ -21,7 +21,7 @@ fn listing(stored: Vec<RegionOutcome>) -> Spec {
 }
 
 /// Describes a stored region that has had these ranges under these epochs.
-fn stored(region_id: u64, ranges: &[(u64, KeyRange)]) -> RegionOutcome {
+pub(super) fn stored(region_id: u64, ranges: &[(u64, KeyRange)]) -> RegionOutcome {
     let record = |(epoch, range): &(u64, KeyRange)| StoredRange { epoch: *epoch, range: Some(range.clone()) };
     let storage_epoch = ranges.iter().map(|(epoch, _)| *epoch).max().unwrap();
     RegionOutcome {
@@ -32,7 +32,7 @@ fn stored(region_id: u64, ranges: &[(u64, KeyRange)]) -> RegionOutcome {
     }
 }
 
-fn lost_region(region_id: u64) -> RegionOutcome {
+pub(super) fn lost_region(region_id: u64) -> RegionOutcome {
     stored(region_id, &[(1, KeyRange { keyspace_id: LOST_KEYSPACE, ..KeyRange::default() })])
 }
 

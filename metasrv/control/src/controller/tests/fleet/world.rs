@@ -49,7 +49,7 @@ pub(super) struct World {
     pub machines: Arc<Machines>,
     /// Whether the next leader is a new process, and not a standby that has watched the last one.
     pub is_cold: bool,
-    pushers: Arc<Pushers>,
+    pub pushers: Arc<Pushers>,
     processes: BTreeMap<u64, (JoinHandle<()>, PusherId, ReplacementReceiver)>,
     started: u64,
     _leader_tasks: JoinSet<()>,
@@ -171,6 +171,7 @@ impl World {
             is_port_silent: false,
             is_ready: false,
             stamp: None,
+            opened: BTreeMap::new(),
         };
         self.machines.running.lock().insert(id, machine);
         let (sender, responses) = flume::bounded(64);
