@@ -4,6 +4,7 @@ use metasrv_tests::cluster::Cluster;
 use metasrv_tests::metactl::on;
 use metasrv_tests::object::ledger::Ledger;
 use metasrv_tests::wait::{eventually, now};
+use rustix::process::Signal;
 
 use crate::object_storage::datanode;
 use crate::recovery::{LONG, get, healthy, put, reports, run};
@@ -126,4 +127,30 @@ async fn the_epochs_of_a_lost_drain_are_not_issued_again() {
     let regions = cluster.regions(0).await.unwrap();
     assert!(regions.iter().all(|region| region.epoch > highest + 1_000), "{regions:?}");
     assert_eq!(get(&cluster, "tom").await.as_deref(), Some("new"));
+}
+
+/// The paused owner is the only process that outlives the rollback, and it has missed the failover.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_writer_that_a_lost_failover_has_replaced_gets_its_region_back() {
+    for is_bucket in [false, true] {
+        let mut cluster = start(2, is_bucket, "").await;
+        let owner = cluster.regions(0).await.unwrap()[0].node_id;
+        cluster.datanode(owner).process().signal(Signal::STOP);
+        eventually(LONG, "the region fails over", async || {
+            match cluster.regions(0).await.unwrap()[0].node_id {
+                node if node == owner => Err("not yet"),
+                _ => Ok(()),
+            }
+        })
+        .await;
+        put(&cluster, "tom", "new").await;
+        cluster.replicas[0].kill();
+        cluster.datanode(3 - owner).process.take().unwrap().kill();
+        cluster.etcd.as_mut().unwrap().roll_back().await;
+        cluster.datanode(owner).process().signal(Signal::CONT);
+        cluster.start_replica(0);
+        cluster.leader().await;
+        assert_eq!(get(&cluster, "tom").await.as_deref(), Some("new"));
+        put(&cluster, "tom", "newer").await;
+    }
 }

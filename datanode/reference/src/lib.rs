@@ -32,6 +32,7 @@ mod range_log;
 mod record;
 mod region;
 mod regions;
+mod replaced;
 mod segment;
 mod service;
 mod sidecar;

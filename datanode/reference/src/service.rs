@@ -14,12 +14,13 @@ use metasrv_proto::admin::{
 };
 use metasrv_tls::incoming::Peer;
 use tokio::time::Instant;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use super::access::{DataAccess, peer};
 use super::backend::Backend;
 use super::content::ScannedPage;
 use super::metrics::{Metrics, Operation};
+use super::replaced::ReplacedWriters;
 use super::warm_up::WarmUpLimit;
 
 /// Maximum size of a gRPC request: the largest pair, plus headroom.
@@ -48,14 +49,23 @@ pub struct KeyValueService {
     access: DataAccess,
     warm_up_limit: Arc<WarmUpLimit>,
     metrics: Option<Arc<Metrics>>,
+    replaced: ReplacedWriters,
 }
 
 impl KeyValueService {
     /// Creates the service of node `node`. `keeper` decides which of the regions are writable.
     pub fn new(node: u64, regions: Arc<dyn Backend>, keeper: Arc<RegionAliveKeeper>) -> KeyValueService {
         regions.attach(&keeper);
-        let access = DataAccess::default();
-        KeyValueService { node, regions, keeper, access, warm_up_limit: Arc::default(), metrics: None }
+        let (access, replaced) = (DataAccess::default(), ReplacedWriters::default());
+        KeyValueService {
+            node,
+            regions,
+            keeper,
+            access,
+            warm_up_limit: Arc::default(),
+            metrics: None,
+            replaced,
+        }
     }
 
     /// Sets the check of clients. The default one refuses all sidecars.
@@ -124,6 +134,9 @@ impl KeyValueService {
         let request = self.keeper.track_request(region, RequestKind::Write);
         let written = self.regions.write(&self.keeper, guard, key, value).await;
         request.finish(&written);
+        if written.as_ref().is_err_and(|status| status.code() == Code::FailedPrecondition) {
+            self.replaced.check(&self.regions, &self.keeper, region, epoch);
+        }
         written.map(|()| epoch)
     }
 
@@ -218,7 +231,10 @@ impl KeyValueService {
                     Some(age) => guard.confirm_within(age).await,
                 };
                 confirmed.map(|()| found).map_err(|error| match error {
-                    NotConfirmed::Replaced { .. } => Status::failed_precondition(error.to_string()),
+                    NotConfirmed::Replaced { epoch, .. } => {
+                        self.replaced.check(&self.regions, &self.keeper, region, epoch);
+                        Status::failed_precondition(error.to_string())
+                    }
                     NotConfirmed::Unknown { .. } => Status::unavailable(error.to_string()),
                 })
             }

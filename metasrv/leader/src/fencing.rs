@@ -26,6 +26,7 @@ use metasrv_store::schema::record::Versioned;
 use parking_lot::RwLock;
 
 use crate::nodes::{Node, NodeTable, original_storage};
+use crate::recovery::Recovery;
 use crate::term::TermHandles;
 
 pub use exemptions::{FencingPlan, NotAdmitted};
@@ -72,6 +73,7 @@ pub struct Fencing {
     closing: RwLock<Option<String>>,
     term: TermHandles,
     nodes: Arc<NodeTable>,
+    recovery: Arc<Recovery>,
 }
 
 impl Fencing {
@@ -79,6 +81,7 @@ impl Fencing {
     pub(crate) fn new(
         term: &TermHandles,
         nodes: &Arc<NodeTable>,
+        recovery: &Arc<Recovery>,
         record: Option<&Versioned<FencingRecord>>,
     ) -> Fencing {
         let fencing = Fencing {
@@ -89,6 +92,7 @@ impl Fencing {
             closing: RwLock::default(),
             term: term.clone(),
             nodes: Arc::clone(nodes),
+            recovery: Arc::clone(recovery),
         };
         if let Some(Versioned { value, revision }) = record {
             fencing.set_stored(Some(value.clone()), *revision);
@@ -173,7 +177,7 @@ impl Fencing {
     /// routes that the store has lost.
     pub fn is_on_hold(&self, node: &Node, now: BootTime) -> bool {
         self.term.leadership.hold().holds(node.storage.id(), now)
-            && !self.can_fence(node)
+            && (!self.can_fence(node) || self.recovery.may_have_lost_writers(node))
             && Safeguard::LostTermsHoldGrants.is_enabled()
     }
 

@@ -7,8 +7,8 @@
 //! | ready | all regions exist | none |
 //! | dropping | regions are being deleted in batches | fences the last batch again, and finishes the deletion |
 //!
-//! Only one keyspace is created or dropped at a time. A new keyspace gets no lease while a holder of a dropped or lost one
-//! with its name may have one.
+//! Only one keyspace is created or dropped at a time. A new keyspace gets no lease while a holder of a dropped one with its
+//! name may have one.
 
 mod holders;
 mod holds;
@@ -44,7 +44,6 @@ use parking_lot::RwLock;
 use crate::followers::Followers;
 use crate::mailbox::Pushers;
 use crate::nodes::{Node, NodeTable};
-use crate::recovery::Recovery;
 use crate::routes::{
     CreateError, DedicatedStorages, NewRegions, RangeRegion, RelocateError, RouteEdit, Routes,
 };
@@ -142,7 +141,6 @@ pub struct Keyspaces {
     term: TermHandles,
     nodes: Arc<NodeTable>,
     followers: Arc<Followers>,
-    recovery: Arc<Recovery>,
     routes: Arc<Routes>,
 }
 
@@ -151,7 +149,6 @@ impl Keyspaces {
         term: &TermHandles,
         nodes: &Arc<NodeTable>,
         followers: &Arc<Followers>,
-        recovery: &Arc<Recovery>,
         routes: &Arc<Routes>,
         records: KeyspaceRecords,
     ) -> Keyspaces {
@@ -166,7 +163,6 @@ impl Keyspaces {
             term: term.clone(),
             nodes: Arc::clone(nodes),
             followers: Arc::clone(followers),
-            recovery: Arc::clone(recovery),
             routes: Arc::clone(routes),
         }
     }
@@ -238,14 +234,12 @@ impl Keyspaces {
         };
         // Check placement first, so that nothing is written if no datanode can take the regions.
         self.routes.wait_for_known_nodes(pushers, &wanted).await;
-        let targets = self.routes.place_regions(pushers, &wanted).await.map_err(|error| {
+        self.routes.place_regions(pushers, &wanted).await.map_err(|error| {
             match (error, self.zone_warning(cluster, &zones)) {
                 (CreateError::Excluded(why), Some(zones)) => CreateError::Excluded(format!("{why}; {zones}")),
                 (error, _) => error,
             }
         })?;
-        // The check of the storages can reveal a rollback, after which the keyspace is held.
-        self.routes.wait_for_unused_ids(&targets.into_iter().collect()).await.map_err(CreateError::from)?;
         let mut record = KeyspaceRecord {
             id,
             hashed: hashed.is_some(),
@@ -254,7 +248,7 @@ impl Keyspaces {
             reason: reason.clone(),
             term: self.term.number().0,
             settings,
-            is_held: self.must_hold(&name, id) || self.recovery.may_have_lost_writers(),
+            is_held: self.must_hold(&name, id),
             unfenced: Vec::new(),
         };
         self.write_keyspace(&mut known, &name, &record, None).await?;

@@ -78,14 +78,13 @@ impl Leader {
         let (nodes, lease_key) =
             NodeTable::new(&term, stored.nodes, stored.region_index, stored.unnamed_storage);
         let nodes = Arc::new(nodes);
-        let fencing = Arc::new(Fencing::new(&term, &nodes, stored.fencing));
-        let followers = Arc::new(Followers::new(&term, &nodes, stored.placements));
         let recovery = Arc::new(Recovery::new(&term, &nodes, stored.counter.last));
+        let fencing = Arc::new(Fencing::new(&term, &nodes, &recovery, stored.fencing));
+        let followers = Arc::new(Followers::new(&term, &nodes, stored.placements));
         let pacing = Arc::new(Pacing::new(&term, &nodes, &fencing, adaptive_lease));
         let quarantine = Arc::new(Quarantine::new(&term, &nodes, &followers));
         let routes = Arc::new(Routes::new(&term, &nodes, &fencing, &followers, &recovery, stored.counter));
-        let keyspaces =
-            Arc::new(Keyspaces::new(&term, &nodes, &followers, &recovery, &routes, stored.keyspaces));
+        let keyspaces = Arc::new(Keyspaces::new(&term, &nodes, &followers, &routes, stored.keyspaces));
         let opener = Arc::new(Opener::new(&term, &nodes, &fencing, &recovery, &quarantine));
         Leader {
             leases: Leases::new(&term, lease_key, &nodes, &fencing, &recovery, &opener),

@@ -88,9 +88,10 @@ impl Opener {
         if !entry.process.is(process) {
             return;
         }
-        let mut ahead = Vec::new();
+        let (mut ahead, mut taken) = (Vec::new(), Vec::new());
         for outcome in outcomes.iter().filter(|outcome| !outcome.error.is_empty()) {
             let (region, epoch) = (RegionId(outcome.region_id), Epoch(outcome.storage_epoch));
+            let is_repeated = entry.regions.failure(region).is_some();
             self.record_failure((node, &mut entry), region, &outcome.error, None, now);
             let Some(route) = entry.regions.get(&region).filter(|route| !route.awaits_recovery()) else {
                 continue;
@@ -98,6 +99,13 @@ impl Opener {
             // The failure may be that of an instruction for an earlier epoch, so an equal epoch proves nothing.
             if epoch > route.epoch {
                 ahead.push(Reported { region, epoch });
+            } else if epoch == route.epoch
+                && is_repeated
+                && outcome.misfit() == Misfit::default()
+                && !outcome.storage_is_behind
+            {
+                // Another process may have got this epoch in a history that the store has lost.
+                taken.push(Reported { region, epoch: epoch.next() });
             }
             if outcome.misfit() == Misfit::OutdatedRange {
                 self.recovery.report_outdated(&entry, region);
@@ -106,6 +114,7 @@ impl Opener {
                 self.recovery.record_behind(region, outcome.error.chars().take(MAX_ERROR_BYTES).collect());
             }
         }
+        self.recovery.raise_above(node, &mut entry, taken);
         // The application of a sidecar keeps epochs by key, so it also has those of a dropped keyspace.
         if entry.is_sidecar(node) {
             self.recovery.raise_above(node, &mut entry, ahead);

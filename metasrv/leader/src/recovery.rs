@@ -7,7 +7,7 @@ mod id_checks;
 mod rollbacks;
 mod storage_changes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use metasrv_core::id::RegionId;
@@ -34,8 +34,8 @@ pub struct RecoveryStatus {
     pub warnings: Vec<String>,
     /// Description of the pending step of a recovery. `None` if no recovery is in progress.
     pub pending: Option<String>,
-    /// Whether a storage may have regions that a rollback has lost, and whose writers are not fenced yet.
-    pub has_unfenced_regions: bool,
+    /// The storages that may have regions which a rollback has lost, and whose writers are not fenced yet.
+    pub unfenced: BTreeSet<Arc<str>>,
     /// Whether the store is known never to have been restored or recovered.
     pub is_complete: bool,
     /// Regions whose storage lacks the state that they have served, each with the datanode's error.
@@ -85,13 +85,20 @@ impl Recovery {
             && self.status().held.contains_key(&region)
     }
 
-    /// Returns whether a keyspace that a rollback has lost may still have a writer on a storage that fences. Such a storage is
-    /// exempt from the hold for lost leases, so a new keyspace must wait.
-    pub(crate) fn may_have_lost_writers(&self) -> bool {
-        let status = self.status();
-        let is_pending = status.has_unfenced_regions || status.rollback.proof.is_some();
-        drop(status);
-        is_pending && self.term.leadership.hold().is_open(self.term.now())
+    /// Returns whether the node's storage may have writers of regions that a rollback has lost. An open does not fence those,
+    /// although they can belong to a keyspace of the same name. Starts the check of the storage if it is missing.
+    pub(crate) fn may_have_lost_writers(&self, node: &Node) -> bool {
+        if !node.process.abilities().lists_stored_regions {
+            return false;
+        }
+        let (mut status, storage) = (self.status(), node.storage.id());
+        let Some(check) = status.id_checks.get(storage) else {
+            status.is_check_wanted = true;
+            self.term.control.wake();
+            return true;
+        };
+        let is_checking = !check.is_done && check.error.is_empty();
+        is_checking || status.rollback.proof.is_some() || status.unfenced.contains(storage)
     }
 
     /// Reads the record that a restore leaves. An unreadable record counts as an empty one.

@@ -17,7 +17,9 @@ use std::time::Duration;
 use metasrv_core::id::{Fence, NodeKey, RegionId, Role, Term};
 use metasrv_core::lease::LeadershipLease;
 use metasrv_core::time::BootTime;
-use metasrv_proto::admin::{CandidateRecord, NodeLeaseRecord, NodeRecord, RouteRecord, TermRecord};
+use metasrv_proto::admin::{
+    CandidateRecord, NodeLeaseRecord, NodeRecord, RegionOutcome, RouteRecord, TermRecord,
+};
 use metasrv_store::schema::record::{decode, encode};
 use metasrv_store::store::memory::MemoryStore;
 use metasrv_store::store::{Change, Compare, Outcome, Record, Store, Txn};
@@ -70,6 +72,22 @@ async fn an_open_is_repeated_at_once_after_its_stream_has_ended() {
     assert_eq!((to_open(), to_open()), (reported(1..3, 3), Vec::new()));
     leader.reports().on_disconnect(&node(1));
     assert_eq!(to_open(), reported(1..3, 3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_route_passes_an_epoch_that_its_storage_keeps_refusing() {
+    let store = Arc::new(MemoryStore::default());
+    routes(&store, 1, 1..2).await;
+    let (leader, _tasks) = lead(&store).await;
+    assert_eq!(identify(&leader, 1, 7).await, ProcessStatus::Current);
+    let error = "another process has opened the region under epoch 3".to_owned();
+    let refused = [RegionOutcome { region_id: 1, storage_epoch: 3, error, ..RegionOutcome::default() }];
+    for is_repeated in [false, true] {
+        leader.opener().record_open_outcomes(&node(1), process(7), &refused);
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        let route: RouteRecord = stored(&store, keys().region(RegionId(1))).await;
+        assert_eq!(route.epoch > 3, is_repeated);
+    }
 }
 
 #[tokio::test(start_paused = true)]

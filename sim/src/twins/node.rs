@@ -142,6 +142,11 @@ impl Node {
                 self.regions().values_mut().for_each(|open| open.supervise(keeper, self.clock.now()));
                 continue;
             }
+            // A rollback may have lost the epoch of the other process.
+            let open = Vec::from_iter(self.regions().values().map(|open| open.lease.clone()));
+            for lease in open.iter().filter(|lease| self.is_fenced(lease)) {
+                keeper.give_up(lease.region, lease.epoch, "another process has opened the region");
+            }
             for lease in self.leases() {
                 for key in KEYS.iter().filter(|key| lease.range.has_key(&[**key])) {
                     // A lease can end at any time.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use metasrv_client::Identity;
 use metasrv_proto::admin::{CandidateRecord, InstallationRecord, RouteRecord};
 use metasrv_proto::meta;
 use rand::RngExt as _;
@@ -266,7 +267,10 @@ impl World {
                 }
             }
         }
-        if !names.is_empty() || self.installation(site).is_none() {
+        let stored = self.installation(site);
+        let is_disputed =
+            |((at, _), known): (&(Site, u64), &Identity)| *at == site && Some(known.installation) != stored;
+        if !names.is_empty() || stored.is_none() || self.ledger.entries().identities.iter().any(is_disputed) {
             commands.insert(0, Command::Recover(names));
         }
         if !commands.is_empty() {

@@ -220,11 +220,11 @@ fn is_compared(record: &RecoveryRecord, storage: &str) -> bool {
 /// Shows the recovery from a rollback as pending while a storage that can be listed may have lost regions. Returns whether
 /// it is pending.
 fn report_pending(leader: &Leader, states: &StorageStates, record: &RecoveryRecord) -> bool {
-    let is_pending = record.is_rolled_back
-        && states.iter().any(|(id, state)| state.lister().is_some() && !is_compared(record, id));
+    let listed = states.iter().filter(|(_, state)| record.is_rolled_back && state.lister().is_some());
     let mut status = leader.recovery().status();
-    (status.pending, status.has_unfenced_regions) =
-        (is_pending.then(|| rollback::PENDING.to_owned()), is_pending);
+    status.unfenced = listed.map(|(id, _)| Arc::clone(id)).filter(|id| !is_compared(record, id)).collect();
+    let is_pending = !status.unfenced.is_empty();
+    status.pending = is_pending.then(|| rollback::PENDING.to_owned());
     is_pending
 }
 
@@ -296,6 +296,8 @@ impl StorageComparison<'_> {
             }
         }
         self.record_compared(warnings).await?;
+        leader.recovery().status().unfenced.remove(self.storage);
+        leader.leases().ask_for_heartbeats(mailbox);
         let epoch = outcome.next_epoch();
         self.hold(outcome.held, epoch).await?;
         reshape::release(leader, self.mailbox, outcome.ready, epoch).await.map_err(|error| error.to_string())

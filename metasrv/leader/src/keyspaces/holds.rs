@@ -131,7 +131,7 @@ impl Keyspaces {
         }
     }
 
-    /// Releases the keyspaces that need not wait any longer. Returns whether nothing is left to wait for.
+    /// Releases the keyspaces that need not wait any longer. Returns whether all drops are complete.
     async fn end_due_holds(
         &self,
         opener: &Opener,
@@ -144,10 +144,9 @@ impl Keyspaces {
             known.iter().filter(|(_, it)| it.value.is_held && it.value.state() == KeyspaceState::Ready);
         let held: Vec<(String, KeyspaceRecord)> =
             held.map(|(name, it)| (name.clone(), it.value.clone())).collect();
-        let awaits_fences = !held.is_empty() && self.recovery.may_have_lost_writers();
         for (name, record) in held {
             let (id, holders) = (record.id, self.dropped.before(&name, record.id));
-            if awaits_fences || self.drops().may_be_leased(holders.iter().map(|it| it.lease()), now) {
+            if self.drops().may_be_leased(holders.iter().map(|it| it.lease()), now) {
                 continue;
             }
             self.end_hold(&mut known, &name, record, &holders).await?;
@@ -167,7 +166,7 @@ impl Keyspaces {
         if is_complete {
             self.term.writer.record_complete_drops().await?;
         }
-        Ok(is_complete && !awaits_fences)
+        Ok(is_complete)
     }
 
     /// Shuts the `lapsed` holders out of the storage, and stores that the keyspace is no longer held.

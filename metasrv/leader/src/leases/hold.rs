@@ -155,7 +155,8 @@ impl Leases {
         }
     }
 
-    fn ask_for_heartbeats(&self, mailbox: &HeartbeatMailbox) {
+    /// Asks the datanodes whose leases or opens were held back for a heartbeat.
+    pub fn ask_for_heartbeats(&self, mailbox: &HeartbeatMailbox) {
         let held = self.nodes.datanodes().filter(|node| node.process.is_held_back());
         for node in held.map(|node| *node.key()).collect::<Vec<_>>() {
             let header = Some(self.term.leadership.header(&node));

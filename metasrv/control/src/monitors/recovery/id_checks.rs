@@ -54,7 +54,12 @@ impl IdChecker {
                     }
                     check.error = error;
                     self.attempts.entry(storage).or_default().1 = now + SCAN_INTERVAL;
+                    continue;
                 }
+            }
+            drop(status);
+            if cx.leader.leadership().hold().is_open(now) {
+                cx.leader.leases().ask_for_heartbeats(&cx.mailbox);
             }
         }
         if !std::mem::take(&mut recovery.status().is_check_wanted) && now < self.due_at {

@@ -51,7 +51,6 @@ pub async fn raise(leader: &Leader, record: &mut Versioned<RecoveryRecord>) -> R
         return Ok(false);
     }
     recovery.status().pending = Some(PENDING.to_owned());
-    recovery.status().has_unfenced_regions = true;
     super::report_conditions(leader);
     let earlier = (record.revision != 0).then_some(&record.value);
     let mut value = after_rollback(

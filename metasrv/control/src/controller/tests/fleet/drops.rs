@@ -80,6 +80,22 @@ async fn a_new_keyspace_waits_until_the_regions_that_a_rollback_has_lost_are_fen
     assert!(world.machine(1, |machine| machine.opened.contains_key(&RegionId(2))));
 }
 
+/// The restored keyspace has region 1, and the one that has replaced it in the lost history has region 2.
+#[tokio::test(start_paused = true)]
+async fn a_restored_keyspace_waits_until_the_regions_that_a_rollback_has_lost_are_fenced() {
+    let spec = Spec { listing: Some(Vec::new()), ..fencing() };
+    let mut world = World::new(Installation::NewWithFencing, [spec]).await;
+    world.create_keyspace(1, AutoSharding::Off).await;
+    sleep(5).await;
+    let kept = world.leader().nodes().find_route(RegionId(1)).unwrap().1.range().unwrap().unpack();
+    world.kill(1);
+    world.is_cold = true;
+    world.change_leader().await;
+    world.start(1, Spec { listing: Some(vec![stored(1, &[(1, kept)]), lost_region(2)]), ..fencing() });
+    world.wait_until(30, |world| world.machine(1, |it| it.datanode.regions.contains_key(&RegionId(1)))).await;
+    assert!(world.machine(1, |machine| machine.opened.contains_key(&RegionId(2))));
+}
+
 /// The holder of the dropped keyspace is frozen, so the new one is held until that holder's lease has expired.
 #[tokio::test(start_paused = true)]
 async fn a_migration_opens_no_writer_of_a_held_keyspace() {
