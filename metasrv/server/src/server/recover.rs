@@ -114,7 +114,8 @@ impl Recoverer {
             self.shared.metrics.found.clear(Kind::OtherInstallation, &node.to_string());
         }
         let mut offers = self.offers.lock();
-        let is_foreign = request.installation != 0 && request.installation != response.installation;
+        // A repeated command must not return the store to the installation that the first one has replaced.
+        let is_foreign = ![0, response.installation, response.replaces].contains(&request.installation);
         let Some(offers) = offers.as_mut().filter(|_| is_foreign && !storage.id.is_empty()) else {
             return Ok(response);
         };
