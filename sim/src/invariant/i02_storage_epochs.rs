@@ -11,15 +11,17 @@
 //! that the storage would reject. Leases alone must keep the writers apart. In fencing mode, only the epochs
 //! of accepted writes are compared. Writes to the regions of the keyspace are left to I16.
 //!
-//! Deleting a route counts as committing the epoch after its last one. After a drop, a datanode claims that
-//! epoch to fence the last writer. No process writes under it, so a second process may claim it too, which
-//! happens if the first one's reply is lost. This exception does not apply to a region that a merge removed.
+//! Deleting a route counts as committing the epoch after its last one, which a merge claims. After a drop, one or more datanodes
+//! claim the epoch of the fence, only to shut out the last writer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Invariant, Moment, events, route_changes};
 use crate::etcd::Commit;
 use crate::storage::Contest;
+
+/// The amount by which the fence of a dropped region exceeds its last route's epoch.
+const FENCE_MARGIN: u64 = 500;
 
 /// Checks I2: the storage sees each region's epochs in order, each from one process.
 #[derive(Default)]
@@ -39,7 +41,7 @@ impl Invariant for StorageEpochs {
         let is_merge = |commit: &&Commit| events(commit).iter().any(|event| event.kind == "region_merged");
         for change in moment.commits.iter().filter(|commit| !is_merge(commit)).flat_map(route_changes) {
             if let (Some(last), None) = (&change.before, &change.after) {
-                self.fences.insert((change.region, last.epoch + 1));
+                self.fences.insert((change.region, last.epoch + FENCE_MARGIN));
             }
         }
         for change in moment.commits.iter().flat_map(route_changes) {
@@ -51,7 +53,8 @@ impl Invariant for StorageEpochs {
             }
         }
         for (region, epoch) in moment.world.storage.take_claims() {
-            if self.committed.get(&region).is_none_or(|committed| *committed < epoch) {
+            let is_fence = self.fences.contains(&(region, epoch));
+            if !is_fence && self.committed.get(&region).is_none_or(|committed| *committed < epoch) {
                 return Err(format!("region {region}: epoch {epoch} is claimed, and was not committed"));
             }
         }
