@@ -18,7 +18,7 @@ use metasrv_core::id::{Fence, NodeKey, RegionId, Role, Term};
 use metasrv_core::lease::LeadershipLease;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{
-    CandidateRecord, NodeLeaseRecord, NodeRecord, RegionOutcome, RouteRecord, TermRecord,
+    CandidateRecord, GivenUpRegion, NodeLeaseRecord, NodeRecord, RegionOutcome, RouteRecord, TermRecord,
 };
 use metasrv_store::schema::record::{decode, encode};
 use metasrv_store::store::memory::MemoryStore;
@@ -88,6 +88,22 @@ async fn a_route_passes_an_epoch_that_its_storage_keeps_refusing() {
         let route: RouteRecord = stored(&store, keys().region(RegionId(1))).await;
         assert_eq!(route.epoch > 3, is_repeated);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_successor_gets_a_region_that_its_predecessor_has_given_up() {
+    let store = Arc::new(MemoryStore::default());
+    routes(&store, 1, 1..2).await;
+    let (leader, _tasks) = lead(&store).await;
+    assert_eq!(identify(&leader, 1, 7).await, ProcessStatus::Current);
+    assert_eq!(grant(&leader, &node(1), process(7), reported(1..2, 3)).unwrap().renewed.len(), 1);
+    let given_up = [GivenUpRegion { region_id: 1, epoch: 3, why: "the disk has failed".to_owned() }];
+    leader.leases().record_given_up(&mut leader.nodes().lock(&node(1)).unwrap(), process(7), &given_up);
+    while identify(&leader, 1, 8).await != ProcessStatus::Current {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    assert_eq!(grant(&leader, &node(1), process(8), Vec::new()).unwrap().to_open, reported(1..2, 4));
+    assert_eq!(grant(&leader, &node(1), process(8), reported(1..2, 4)).unwrap().renewed, reported(1..2, 4));
 }
 
 #[tokio::test(start_paused = true)]

@@ -151,6 +151,10 @@ impl Regions {
     ) {
         // If the store replied late, the route may already be newer. Never lower its epoch.
         if self.get(&region).is_some_and(|known| known.epoch < epoch) {
+            // The region was given up only under its old epoch.
+            if self.given_up(region).is_some() && !self.lacks_data_of(region) {
+                self.set_withheld(region, false);
+            }
             self.routes.change(region, |it| *it = it.with_attributes(about).with_epoch(epoch, revision));
             self.failures.remove(&region);
             if !is_empty {
