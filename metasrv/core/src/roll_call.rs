@@ -2,7 +2,7 @@
 //!
 //! A store that was rolled back looks like any other, but datanodes may hold leases under routes that it has lost. While a
 //! pool is held, the leader renews only leases that are still valid, because no other process can have the same keys.
-//! Storages that fence need no hold.
+//! A storage that fences is held only until the leader has fenced its lost regions.
 //!
 //! | the new leader | [`Doubt`] | a pool is held |
 //! | --- | --- | --- |
