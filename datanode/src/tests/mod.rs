@@ -101,14 +101,15 @@ impl RegionServer for MemoryRegionServer {
     }
 }
 
-/// A datanode with id 7, connected to one fake replica. Its scheduled heartbeats are five minutes apart.
+/// A datanode with id 7, connected to one fake replica. It sends no scheduled heartbeat during a test.
 struct Node {
     fake: FakeMetasrv,
     task: HeartbeatTask,
     server: Arc<MemoryRegionServer>,
 }
 
-const LONG_INTERVAL: Duration = Duration::from_secs(300);
+/// The first heartbeat is due at a random time within the interval, so the interval must dwarf the length of a test.
+const LONG_INTERVAL: Duration = Duration::from_hours(365 * 24);
 
 impl Node {
     /// Starts the fake replica and the datanode, after applying `change` to the options.

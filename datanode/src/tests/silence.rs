@@ -31,7 +31,7 @@ impl HeartbeatResponseHandler for ResponseRecorder {
     }
 }
 
-/// A datanode with one region and two fake replicas. Its scheduled heartbeats are minutes apart, so silence
+/// A datanode with one region and two fake replicas. It sends no scheduled heartbeat, so silence
 /// alone never ends a stream.
 struct TwoReplicaFixture {
     old: FakeMetasrv,
