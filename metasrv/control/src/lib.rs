@@ -23,5 +23,5 @@ pub use monitors::history;
 pub mod recover {
     pub use crate::context::storage_calls::add_page;
     pub use crate::monitors::recovery::plan::{Metadata, Plan, StorageContent, plan, ranges};
-    pub use crate::monitors::recovery::rebuild::{recover, sidecar_warning};
+    pub use crate::monitors::recovery::rebuild::{recover, sidecar_warning, waiting_for_leases};
 }

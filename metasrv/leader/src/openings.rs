@@ -96,7 +96,7 @@ impl Opener {
             let Some(route) = entry.regions.get(&region).filter(|route| !route.awaits_recovery()) else {
                 continue;
             };
-            // The failure may be that of an instruction for an earlier epoch, so an equal epoch proves nothing.
+            // The failure may be that of an instruction for an earlier epoch, so an equal epoch counts only if it repeats.
             if epoch > route.epoch {
                 ahead.push(Reported { region, epoch });
             } else if epoch == route.epoch

@@ -110,11 +110,15 @@ async fn a_recovery_waits_for_as_long_as_the_operator_asks() {
             site.cluster.start_datanode(1);
             site.cluster.connected(&[1, 2]).await;
         }
-        site.metactl("recover --yes --wait 290s --timeout 25s").await;
+        site.metactl("recover --yes --wait 290s --timeout 90s").await;
         owner.process.kill();
         let _next = site.apps.start(&worker).await;
         // The replica's own settings need less than 30 s.
         site.shows("status", "another 4m").await;
+        if !is_erased {
+            // The held region is a sidecar's, so no recovery waits for it.
+            site.metactl("recover --yes --timeout 90s").await;
+        }
     }
 }
 

@@ -183,7 +183,7 @@ impl Recoverer {
         if self.is_empty(leader.as_deref()) {
             let offers = self.collect_offers(leader.is_none() || is_alone).await?;
             if !offers.is_empty() || leader.is_none() {
-                return self.return_to_installation(offers, leader.as_deref(), &request).await;
+                return self.return_to_installation(offers, leader.as_deref(), &request, least_wait).await;
             }
         }
         let leader = grpc_status::require_leader(&self.shared)?;
@@ -212,10 +212,11 @@ impl Recoverer {
         let (now, nodes) = (leader.clock().now(), leader.nodes());
         let live = || nodes.iter().filter(|entry| nodes.is_alive(entry, now));
         let storages: BTreeSet<Arc<str>> = live().map(|entry| Arc::clone(entry.storage.id())).collect();
-        let (mut opening, mut closed) = (0_usize, BTreeMap::new());
-        for entry in live() {
+        let (mut opening, mut is_on_hold, mut closed) = (0_usize, false, BTreeMap::new());
+        // No storage records the regions of sidecars, which create them again after the recovery.
+        for entry in live().filter(|entry| !entry.is_sidecar(entry.key())) {
             for (id, route) in entry.regions.iter().filter(|(id, _)| !nodes.is_leased(&entry, **id, now)) {
-                let is_own = is_recovered(route.epoch) && !entry.is_sidecar(entry.key());
+                let is_own = is_recovered(route.epoch);
                 match why_closed(leader, &entry, *id, is_own) {
                     Some(why) => drop(closed.insert(*id, why)),
                     None if route.awaits_recovery() => {}
@@ -223,6 +224,7 @@ impl Recoverer {
                     None if entry.regions.lacks_data_of(*id)
                         && !(is_own && storages.contains(entry.storage_of(*id))) => {}
                     None if entry.regions.failure(*id).is_some() && !is_own => {}
+                    None if leader.fencing().is_on_hold(&entry, now) => is_on_hold = true,
                     None => opening = opening.saturating_add(1),
                 }
             }
@@ -231,10 +233,10 @@ impl Recoverer {
             format!("{} cannot be served, such as region {id}: {why}", format_count(closed.len(), "region"))
         };
         Ok(RecoverResponse {
-            pending: if opening == 0 {
-                String::new()
-            } else {
-                format!("opening {}", format_count(opening, "region"))
+            pending: match opening {
+                _ if is_on_hold => recover::waiting_for_leases(leader.leadership().hold().remaining(now)),
+                0 => String::new(),
+                _ => format!("opening {}", format_count(opening, "region")),
             },
             warnings: Vec::from_iter(closed.first_key_value().map(warning)),
             ..RecoverResponse::default()
@@ -275,6 +277,7 @@ impl Recoverer {
         offers: Vec<Offer>,
         leader: Option<&ActiveLeader>,
         request: &RecoverRequest,
+        least_wait: Duration,
     ) -> Result<RecoverResponse, Status> {
         let installation = only_installation(&offers)?;
         self.shared.installations.check_pin(installation).map_err(Status::failed_precondition)?;
@@ -312,15 +315,8 @@ impl Recoverer {
                     .await;
                 dropped.map_err(|error| Status::unavailable(error.to_string()))?;
             }
-            let term = rejoin(
-                self.store.as_ref(),
-                &self.keys,
-                installation,
-                seen,
-                plan.rebuild,
-                least_wait(request)?,
-            )
-            .await;
+            let term =
+                rejoin(self.store.as_ref(), &self.keys, installation, seen, plan.rebuild, least_wait).await;
             let term = term.map_err(|error| match error {
                 RejoinError::Store(_) | RejoinError::Changed => Status::unavailable(error.to_string()),
                 _ => Status::failed_precondition(error.to_string()),

@@ -273,6 +273,11 @@ pub(super) async fn prepare(
     Ok(!must_wait(leader, *leased_until))
 }
 
+/// Describes a recovery whose regions stay closed for at most `left`.
+pub fn waiting_for_leases(left: Duration) -> String {
+    format!("waiting {} for earlier leases to expire", format_duration(left))
+}
+
 /// Returns whether a datanode may still have a lease for keys that the plan gives to another region.
 fn must_wait(leader: &Leader, leased_until: BootTime) -> bool {
     let (now, leadership) = (leader.clock().now(), leader.leadership());
@@ -282,8 +287,7 @@ fn must_wait(leader: &Leader, leased_until: BootTime) -> bool {
     };
     let left = leased.max(CONNECT_TIME.saturating_sub(leader.nodes().silence_clock().elapsed(now)));
     if !left.is_zero() {
-        leader.recovery().status().pending =
-            Some(format!("waiting {} for earlier leases to expire", format_duration(left)));
+        leader.recovery().status().pending = Some(waiting_for_leases(left));
     }
     !left.is_zero()
 }
