@@ -383,8 +383,14 @@ impl MetaClient {
         }
     }
 
+    /// Runs `look` on the discovery state, and tells the lag if that has raised the highest term.
     fn with_discovery<T>(&self, look: impl FnOnce(&mut DiscoveryState) -> T) -> T {
-        look(&mut self.inner.discovery.lock().unwrap_or_else(PoisonError::into_inner))
+        let known = &mut *self.inner.discovery.lock().unwrap_or_else(PoisonError::into_inner);
+        let (before, result) = (known.highest_term, look(known));
+        if known.highest_term > before {
+            self.lag().record_new_term();
+        }
+        result
     }
 }
 

@@ -61,6 +61,14 @@ impl ObservedLag {
         self.set((lag * 2).clamp(TIMEOUT_LAGS.0, most).max(lag));
     }
 
+    /// Forgets the lag of the previous leader, which may have been cut off rather than slow. It would delay the search for a
+    /// successor if the new leader fails before it responds. A leader's deadline shows a load that its successor inherits.
+    pub(crate) fn record_new_term(&self) {
+        if !self.has_leaders_deadline() {
+            self.set(Duration::ZERO);
+        }
+    }
+
     /// Returns the time to add to the timeout of one round trip. It is zero while responses are prompt.
     pub(crate) fn allowance(&self) -> Duration {
         self.get() * 2

@@ -49,6 +49,21 @@ async fn a_silent_leader_is_left_for_one_of_a_higher_term() {
     assert_eq!(client.leader(), Some(Leader { addr: new.addr.clone(), term: 2 }), "it is followed on");
 }
 
+/// Checks that the late responses of a leader that was cut off do not lengthen the timeouts for its successor.
+#[tokio::test]
+async fn only_the_lag_of_a_busy_cluster_outlasts_its_term() {
+    for (leaders_deadline_ms, is_kept) in [(0, false), (1_000, true)] {
+        let client = client(["127.0.0.1:1"]);
+        client.hint("127.0.0.1:1", 1);
+        client.lag().set_deadline(leaders_deadline_ms);
+        client.lag().record_response(Duration::from_secs(3));
+        client.hint("127.0.0.1:1", 1);
+        assert_eq!(client.lag().allowance(), Duration::from_secs(6));
+        client.hint("127.0.0.1:2", 2);
+        assert_eq!(!client.lag().allowance().is_zero(), is_kept);
+    }
+}
+
 /// Checks that a late response ends the suspicion, and that the client then stops polling the other replicas.
 #[tokio::test]
 async fn a_late_answer_ends_the_suspicion() {
