@@ -216,6 +216,11 @@ impl Draft {
     }
 }
 
+/// Returns the name of the host that runs a second process with the id of the datanode on `host`.
+pub fn twin_of(host: &str) -> String {
+    format!("{host}b")
+}
+
 /// Returns the host names of etcd's members.
 pub fn members() -> Vec<String> {
     (0..MEMBERS).map(|member| format!("e{member}")).collect()
@@ -238,7 +243,9 @@ pub fn draw(fault: Fault, cast: &Cast<'_>, random: &mut StdRng) -> Plan {
     let leader = cast.leader.to_owned();
     let replica = cast.replicas.choose(random).cloned().unwrap_or_else(|| leader.clone());
     let node = cast.nodes.choose(random).cloned().unwrap_or_default();
-    let all: Vec<String> = cast.replicas.iter().chain(cast.nodes).cloned().chain(members()).collect();
+    // A twin that still reaches a cut-off leader would be a healthy target for the regions of the others.
+    let nodes: Vec<String> = cast.nodes.iter().flat_map(|node| [node.clone(), twin_of(node)]).collect();
+    let all: Vec<String> = cast.replicas.iter().chain(&nodes).cloned().chain(members()).collect();
     match fault {
         Fault::LeaderKilled => draft.kill(&leader),
         Fault::LeaderStopped => draft.stop(&leader),
@@ -250,7 +257,7 @@ pub fn draw(fault: Fault, cast: &Cast<'_>, random: &mut StdRng) -> Plan {
         Fault::LeaderLoopBlocked => draft.begin(Action::BlockLoop(leader, lasts)),
         Fault::LeaderHoldsHeartbeats => draft.begin(Action::HoldHeartbeats(leader, lasts)),
         Fault::LeaderCutFromEtcd => draft.part(&leader, &members(), random),
-        Fault::LeaderCutFromNodes => draft.part(&leader, cast.nodes, random),
+        Fault::LeaderCutFromNodes => draft.part(&leader, &nodes, random),
         Fault::LeaderCutFromReplicas => draft.part(&leader, cast.replicas, random),
         Fault::LeaderDeaf => {
             all.iter().filter(|other| **other != leader).for_each(|other| draft.cut(other, &leader))
@@ -265,7 +272,7 @@ pub fn draw(fault: Fault, cast: &Cast<'_>, random: &mut StdRng) -> Plan {
         Fault::NodeStopped => draft.stop(&node),
         Fault::NodeDark => draft.darken(&node),
         Fault::NodeTwin => {
-            let twin = format!("{node}b");
+            let twin = twin_of(&node);
             draft.begin(Action::Start(twin.clone()));
             draft.end(Action::Kill(twin.clone()));
             draft.about.extend([node, twin]);

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use crate::catalog::Catalog;
 use crate::datanode::{Common, Grant, Process};
 use crate::etcd::{Commit, MEMBERS, ModelEtcd};
-use crate::fault::{Action, Fault, Plan};
+use crate::fault::{Action, Fault, Plan, twin_of};
 use crate::host::{Host, HostClock};
 use crate::invariant::decoded;
 use crate::mutation::Mutation;
@@ -154,7 +154,7 @@ impl World {
         }
         for node in 1..=self.settings.nodes {
             self.add(&format!("d{node}"), Runs::Node(node));
-            self.add(&format!("d{node}b"), Runs::Node(node));
+            self.add(&twin_of(&format!("d{node}")), Runs::Node(node));
         }
         self.add("op", Runs::Operator);
         let names: Vec<String> = self.machines.iter().map(|machine| machine.host.name().to_owned()).collect();
