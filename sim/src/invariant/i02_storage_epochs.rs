@@ -11,7 +11,7 @@
 //! that the storage would reject. Leases alone must keep the writers apart. In fencing mode, only the epochs
 //! of accepted writes are compared. Writes to the regions of the keyspace are left to I16.
 //!
-//! Deleting a route counts as committing the epoch after its last one, which a merge claims. After a drop, one or more datanodes
+//! A merge commits the epoch after the last one of the route that it deletes. After a drop, one or more datanodes
 //! claim the epoch of the fence, only to shut out the last writer.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,16 +38,18 @@ impl Invariant for StorageEpochs {
     }
 
     fn look(&mut self, moment: &Moment<'_>) -> Result<(), String> {
-        let is_merge = |commit: &&Commit| events(commit).iter().any(|event| event.kind == "region_merged");
-        for change in moment.commits.iter().filter(|commit| !is_merge(commit)).flat_map(route_changes) {
-            if let (Some(last), None) = (&change.before, &change.after) {
-                self.fences.insert((change.region, last.epoch + FENCE_MARGIN));
-            }
-        }
-        for change in moment.commits.iter().flat_map(route_changes) {
-            if let Some(epoch) =
-                change.after.map(|after| after.epoch).or(change.before.map(|last| last.epoch + 1))
-            {
+        let is_merge = |commit: &Commit| events(commit).iter().any(|event| event.kind == "region_merged");
+        for commit in moment.commits {
+            for change in route_changes(commit) {
+                let epoch = match (change.before, change.after) {
+                    (_, Some(after)) => after.epoch,
+                    (Some(last), None) if is_merge(commit) => last.epoch + 1,
+                    (Some(last), None) => {
+                        self.fences.insert((change.region, last.epoch + FENCE_MARGIN));
+                        continue;
+                    }
+                    (None, None) => continue,
+                };
                 let highest = self.committed.entry(change.region).or_default();
                 *highest = epoch.max(*highest);
             }
