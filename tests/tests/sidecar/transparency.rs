@@ -14,6 +14,7 @@ mod manual;
 mod wire;
 
 use std::collections::BTreeMap;
+use std::convert::identity;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
@@ -70,7 +71,7 @@ fn lose_connections(node: &Node) {
 }
 
 /// An exchange in progress on the three paths.
-struct Trial(Vec<(Arc<Run>, JoinHandle<Option<Seen>>)>);
+struct Trial(Vec<(Arc<Run>, JoinHandle<Result<Seen, Seen>>)>);
 
 impl Trial {
     async fn waits(&self) {
@@ -138,7 +139,7 @@ impl Site {
         let exchange = Arc::new(exchange);
         let begin = |client: &Arc<Client>| {
             let (client, run) = (Arc::clone(client), self.runs.add(key, &exchange));
-            (Arc::clone(&run), tokio::spawn(async move { timeout(limit, client.play(&run)).await.ok() }))
+            (Arc::clone(&run), tokio::spawn(async move { client.play(&run, limit).await }))
         };
         Trial(self.clients.iter().map(begin).collect())
     }
@@ -151,7 +152,7 @@ impl Site {
             let (response, mut progress) = (client.await.unwrap(), run.progress.subscribe());
             let is_idle = |it: &Progress| matches!(it, Progress::NotCalled | Progress::Done);
             verdicts.push(match (&response, timeout(LONG, progress.wait_for(is_idle)).await.is_ok()) {
-                (None, _) => Err("the client waits for ever".to_owned()),
+                (Err(_), _) => Err("the client waits for ever".to_owned()),
                 (_, false) => Err("the application waits for ever".to_owned()),
                 _ => Ok(()),
             });
@@ -160,7 +161,7 @@ impl Site {
             let deliveries =
                 if *progress.borrow() == Progress::Done { run.deliveries.load(SeqCst) } else { 0 };
             let (target, request) = (run.target.clone(), run.request.lock().unwrap().clone());
-            paths.push(Observed { target, deliveries, request, response: response.unwrap_or_default() });
+            paths.push(Observed { target, deliveries, request, response: response.unwrap_or_else(identity) });
         }
         // A sidecar that hangs can delay the release of a direct exchange beyond its limit.
         let earlier = || self.violations.lock().unwrap().keys().cloned().collect::<Vec<_>>();

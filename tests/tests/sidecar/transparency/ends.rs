@@ -43,9 +43,23 @@ pub struct Run {
     pub progress: watch::Sender<Progress>,
     /// Ends [`Timing::Waits`].
     pub is_released: watch::Sender<bool>,
+    /// Number of body bytes that the two ends have received.
+    moved: Arc<AtomicUsize>,
 }
 
 impl Run {
+    fn nothing_seen(&self) -> Seen {
+        Seen { moved: Arc::clone(&self.moved), ..Seen::default() }
+    }
+
+    /// Resolves after a period of `limit` in which neither end has received a byte of a body.
+    async fn stalled(&self, limit: Duration) {
+        let mut before = None;
+        while before.replace(self.moved.load(SeqCst)) != before {
+            sleep(limit).await;
+        }
+    }
+
     /// Waits until the application has come as far as it can before `step`.
     pub async fn reached(&self, step: Step) {
         let wanted = [Progress::Called, Progress::HasRequest, Progress::Responds][step as usize];
@@ -76,10 +90,17 @@ pub struct Runs {
 impl Runs {
     pub fn add(&self, key: &str, exchange: &Arc<Exchange>) -> Arc<Run> {
         let target = format!("/keys/{key}/{:08}{}", self.count.fetch_add(1, SeqCst), exchange.suffix);
-        let (deliveries, request, is_released) = Default::default();
+        let (deliveries, request, is_released, moved) = Default::default();
         let (exchange, progress) = (Arc::clone(exchange), watch::Sender::new(Progress::NotCalled));
-        let run =
-            Arc::new(Run { exchange, target: target.clone(), deliveries, request, progress, is_released });
+        let run = Arc::new(Run {
+            exchange,
+            target: target.clone(),
+            deliveries,
+            request,
+            progress,
+            is_released,
+            moved,
+        });
         self.expected.lock().unwrap().insert(target, Arc::clone(&run));
         run
     }
@@ -146,7 +167,7 @@ impl Runs {
         };
         run.deliveries.fetch_add(1, SeqCst);
         run.progress.send_replace(Progress::Called);
-        let mut seen = Seen { line: format!("{method} {target}"), headers, ..Seen::default() };
+        let mut seen = Seen { line: format!("{method} {target}"), headers, ..run.nothing_seen() };
         let is_reusable = Handler { run: &run, receiver }.play(&mut sender, &mut seen).await;
         *run.request.lock().unwrap() = seen;
         run.progress.send_replace(Progress::Done);
@@ -321,15 +342,22 @@ impl Client {
         shared.insert(connection).clone().ready().await.ok()
     }
 
-    /// Plays the client's part, and returns the response as it saw it.
-    pub async fn play(&self, run: &Run) -> Seen {
-        let mut seen = Seen::default();
-        if run.exchange.is_http2() {
-            self.http2(run, &mut seen).await
-        } else {
-            self.http1(run, &mut seen).await
+    /// Plays the client's part, and returns the response as it saw it. The error has the part that had arrived when the
+    /// exchange stalled for `limit`.
+    pub async fn play(&self, run: &Run, limit: Duration) -> Result<Seen, Seen> {
+        let mut seen = run.nothing_seen();
+        let play = async {
+            match run.exchange.is_http2() {
+                true => self.http2(run, &mut seen).await,
+                false => self.http1(run, &mut seen).await,
+            }
         };
-        seen
+        let has_ended = tokio::select! {
+            biased;
+            _ = play => true,
+            () = run.stalled(limit) => false,
+        };
+        if has_ended { Ok(seen) } else { Err(seen) }
     }
 
     async fn http2(&self, run: &Run, seen: &mut Seen) -> Option<()> {

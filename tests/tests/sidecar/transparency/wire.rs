@@ -4,6 +4,7 @@ use std::future::poll_fn;
 use std::io::ErrorKind;
 use std::net::Shutdown;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -26,6 +27,15 @@ pub struct Seen {
     /// Whether status 103 has preceded the head.
     pub has_hints: bool,
     pub is_complete: bool,
+    /// Counts the bytes of the body as they arrive. Both ends of an exchange share it.
+    pub moved: Arc<AtomicUsize>,
+}
+
+impl Seen {
+    fn receive(&mut self, part: Bytes) {
+        self.moved.fetch_add(part.len(), Relaxed);
+        self.body.push(part);
+    }
 }
 
 impl std::fmt::Debug for Seen {
@@ -210,7 +220,7 @@ impl Inbox {
         loop {
             let part = self.buffer.split_to(length.min(self.buffer.len())).freeze();
             length -= part.len();
-            seen.body.push(part);
+            seen.receive(part);
             if length == 0 {
                 return Some(());
             }
@@ -231,9 +241,9 @@ impl Inbox {
         {
             self.bytes(length, seen).await?;
         } else {
-            seen.body.push(self.buffer.split().freeze());
+            seen.receive(self.buffer.split().freeze());
             while self.fill().await? {
-                seen.body.push(self.buffer.split().freeze());
+                seen.receive(self.buffer.split().freeze());
             }
         }
         seen.is_complete = true;
@@ -245,7 +255,7 @@ impl Inbox {
 pub async fn read_stream(stream: &mut RecvStream, seen: &mut Seen) -> Option<()> {
     while let Some(part) = stream.data().await.transpose().ok()? {
         let _ = stream.flow_control().release_capacity(part.len());
-        seen.body.push(part);
+        seen.receive(part);
     }
     seen.trailers = stream.trailers().await.ok()?.as_ref().map(to_fields).unwrap_or_default();
     seen.is_complete = true;
