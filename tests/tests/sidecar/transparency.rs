@@ -34,11 +34,10 @@ use tokio::net::TcpListener;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
-use self::ends::{Client, Progress, Run, Runs};
+use self::ends::{Client, Outcome, Progress, Run, Runs};
 use self::exchange::{Exchange, Framing, Generator, Protocol, Step, Timing, value};
 use self::laws::{Case, Disturbance, Observed};
 use self::manual::Manual;
-use self::wire::Seen;
 use super::LONG;
 
 /// Number of exchanges in progress, each on three paths.
@@ -71,7 +70,7 @@ fn lose_connections(node: &Node) {
 }
 
 /// An exchange in progress on the three paths.
-struct Trial(Vec<(Arc<Run>, JoinHandle<Result<Seen, Seen>>)>);
+struct Trial(Vec<(Arc<Run>, JoinHandle<Outcome>)>);
 
 impl Trial {
     async fn waits(&self) {

@@ -270,6 +270,9 @@ impl Handler<'_> {
     }
 }
 
+/// The response as the client saw it. The error has the part that had arrived when the exchange stalled.
+pub type Outcome = Result<Seen, Seen>;
+
 /// The long-lived connections of the clients of one address.
 pub struct Client {
     addr: String,
@@ -342,9 +345,8 @@ impl Client {
         shared.insert(connection).clone().ready().await.ok()
     }
 
-    /// Plays the client's part, and returns the response as it saw it. The error has the part that had arrived when the
-    /// exchange stalled for `limit`.
-    pub async fn play(&self, run: &Run, limit: Duration) -> Result<Seen, Seen> {
+    /// Plays the client's part until the exchange ends, or stalls for `limit`.
+    pub async fn play(&self, run: &Run, limit: Duration) -> Outcome {
         let mut seen = run.nothing_seen();
         let play = async {
             match run.exchange.is_http2() {
