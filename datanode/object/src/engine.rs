@@ -25,7 +25,7 @@ use crate::error::Error;
 use crate::mutex::lock;
 use crate::options::Options;
 use crate::records::MAX_CONFLICTS;
-use crate::{keys, names};
+use crate::{cut_logs, keys, names};
 
 /// The folder of all databases.
 pub(crate) const FOLDER: &str = "db";
@@ -171,9 +171,9 @@ impl Engines {
         })
     }
 
-    /// Reads the end of a database. Fails if the database is gone, or its log has a gap.
+    /// Reads the end of a database. Fails if the database is gone, or its log has a gap or a cut object.
     ///
-    /// The engine would put its fence into a gap, and silently drop the writes behind it.
+    /// The engine would put its fence into a gap, and silently drop the writes behind it. It takes a cut object for a fence.
     pub async fn tail(&self, region: RegionId, path: &str) -> Result<Tail, Error> {
         let missing = |why: String| Error::Missing { region, why };
         let mut listed = None;
@@ -190,17 +190,35 @@ impl Engines {
             let Some(manifest) = manifest else { continue };
             let flushed = manifest.replay_after_wal_id();
             let logs = self.list_numbered(path, "wal", flushed).await?;
-            let Some((gap, _)) =
-                (flushed + 1..).zip(logs.keys()).find(|(expected, found)| expected != *found)
-            else {
+            let finding = match (flushed + 1..).zip(logs.keys()).find(|(expected, found)| expected != *found)
+            {
+                Some((gap, _)) => {
+                    let all = logs.keys().next_back().map_or(0, |last| last - flushed);
+                    Some((
+                        gap,
+                        format!(
+                            "is missing. The log lacks {} of its {all} objects, and only their writes are lost",
+                            all - logs.len() as u64
+                        ),
+                    ))
+                }
+                None => {
+                    let cut =
+                        cut_logs::find(&self.bucket, region, path, &logs, manifest.last_l0_seq()).await?;
+                    cut.map(|number| {
+                        (
+                            number,
+                            "is cut, or an empty object just before it is. Only their writes are lost"
+                                .to_owned(),
+                        )
+                    })
+                }
+            };
+            let Some((number, what)) = finding else {
                 return Ok(Tail { manifest, logs: logs.into_values().collect() });
             };
-            if listed.replace((newest, gap)) == Some((newest, gap)) {
-                let all = logs.keys().next_back().map_or(0, |last| last - flushed);
-                return Err(missing(format!(
-                    "{path}/wal/{gap:020}.sst is missing. The log lacks {} of its {all} objects, and only their writes are lost",
-                    all - logs.len() as u64
-                )));
+            if listed.replace((newest, number)) == Some((newest, number)) {
+                return Err(missing(format!("{path}/wal/{number:020}.sst {what}")));
             }
         }
         Err(Error::Unavailable(format!("another process keeps changing {path}")))

@@ -41,6 +41,7 @@ mod clone;
 mod commit;
 mod compaction;
 mod credentials;
+mod cut_logs;
 mod damage;
 mod diagnosis;
 mod engine;

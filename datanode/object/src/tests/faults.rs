@@ -192,6 +192,41 @@ async fn an_accepted_loss_keeps_all_but_the_damaged_objects() {
     }
 }
 
+/// The log has two real fences, and each of the objects around them is cut in turn.
+#[tokio::test(start_paused = true)]
+async fn a_cut_log_object_is_never_taken_for_a_fence() {
+    let original = World::new();
+    for (epoch, keys) in [(1, ["a", "b"]), (2, ["c", "d"])] {
+        let process = original.process().await;
+        process.open(1, epoch, "", "").await;
+        for key in keys {
+            process.put(1, epoch, key, "1").await;
+        }
+        process.crash();
+    }
+    let mut logs = original.sizes("db").await;
+    logs.retain(|(path, size)| path.contains("/wal/") && *size > 0);
+    assert_eq!(logs.len(), 4);
+    for ((log, _), key) in logs.iter().zip(["a", "b", "c", "d"]) {
+        // Only metasrv knows that the last object was not empty.
+        for rest in ["", "1", "ten bytes!"].into_iter().filter(|rest| key != "d" || !rest.is_empty()) {
+            let world = original.copy();
+            world.overwrite(log, rest).await;
+            let (process, mut open) = (world.process().await, request(1, 3, range("", "")));
+            let error = process.try_open(&open).await.unwrap_err().message;
+            assert!(
+                error.contains("data of region 1 is missing") && error.contains("is cut"),
+                "{log} {rest}: {error}"
+            );
+            (open.epoch, open.loss_accepted) = (Epoch(4), true);
+            process.try_open(&open).await.unwrap();
+            let mut expected = letters('a'..='d', "1");
+            expected.remove(key);
+            assert_eq!(process.content(1).await, expected, "{log} {rest}");
+        }
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn an_accepted_loss_drops_only_a_lost_table() {
     let world = World::new();
