@@ -182,6 +182,25 @@ fn each_value_for_pods_reaches_all_of_them_unless_their_own_overrides_it() {
 }
 
 #[test]
+fn the_values_for_scheduling_fit_each_workload() {
+    if helm_is_missing() {
+        return;
+    }
+    let (spread, required) =
+        ("topologySpreadConstraints[0]", "requiredDuringSchedulingIgnoredDuringExecution");
+    let pods = pods(&format!(
+        "{spread}.maxSkew=1,{spread}.whenUnsatisfiable=DoNotSchedule,{spread}.topologyKey=zone,priorityClassName=high,\
+         datanodes.priorityClassName=,datanodes.affinity.podAntiAffinity.{required}[0].topologyKey=host"
+    ));
+    for (name, pod) in &pods {
+        let selector = json!({"matchLabels": {"app.kubernetes.io/name": name}});
+        assert_eq!(pod["topologySpreadConstraints"][0]["labelSelector"], selector);
+        assert_eq!(pod["priorityClassName"].is_null(), name.starts_with("datanode"), "{name}");
+    }
+    assert!(pods["datanode"]["affinity"].is_object() && pods["datanode-sweep"]["affinity"].is_null());
+}
+
+#[test]
 fn an_added_affinity_keeps_machines_separate() {
     if helm_is_missing() {
         return;

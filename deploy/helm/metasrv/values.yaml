@@ -18,13 +18,13 @@ resources:
 # writers. See docs/design/failover.md.
 settings: {}
 
-# These seven values apply to all pods. A value of the same name below `etcd` or `datanodes` replaces one for those pods.
+# These seven values apply to all pods. A value of the same name below `etcd` or `datanodes` replaces one for those pods, even if it is empty.
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
-# Added to the chart's own terms.
+# Added to the chart's own terms. The sweep of a bucket takes only the node affinity.
 affinity: {}
-# Replaces the chart's preference for separate machines and zones.
+# Replaces the chart's preference for separate machines and zones. Omit `labelSelector`, so that each workload counts its own pods.
 topologySpreadConstraints: []
 # Each field replaces that of the chart's context for pods or containers, which meets the `restricted` Pod Security Standard.
 podSecurityContext: {}
@@ -44,7 +44,7 @@ etcd:
   peerTls: true
   image:
     repository: quay.io/coreos/etcd
-    tag: v3.5.36
+    tag: v3.5.37
   resources:
     requests: {cpu: 10m, memory: 256Mi}
     limits: {memory: 1Gi}

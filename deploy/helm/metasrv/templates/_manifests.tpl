@@ -52,13 +52,17 @@
   {{- end }}
 {{- end }}
 
-{{/* (list $ POD OWN): applies the values for scheduling and security contexts, after all patches. OWN overrides the top level. */}}
+{{/* (list $ POD NAME OWN): applies the values for scheduling and security contexts, after all patches. OWN overrides the top level. */}}
 {{- define "metasrv.pod" }}
   {{- $values := (first .).Values }}
   {{- $pod := index . 1 }}
   {{- $value := dict }}
   {{- range list "nodeSelector" "tolerations" "topologySpreadConstraints" "priorityClassName" "affinity" "podSecurityContext" "securityContext" }}
-    {{- $_ := get (last $) . | default (get $values .) | default dict | deepCopy | set $value . }}
+    {{- $_ := get (hasKey (last $) . | ternary (last $) $values) . | default dict | deepCopy | set $value . }}
+  {{- end }}
+  {{- /* A constraint counts only the pods that its selector matches, and none without one. */}}
+  {{- range $value.topologySpreadConstraints }}
+    {{- $_ := .labelSelector | default (dict "matchLabels" (dict "app.kubernetes.io/name" (index $ 2))) | set . "labelSelector" }}
   {{- end }}
   {{- range $name, $it := omit $value "affinity" "podSecurityContext" "securityContext" }}
     {{- if $it }}{{ $_ := set $pod $name $it }}{{ end }}

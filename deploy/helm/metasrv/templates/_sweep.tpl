@@ -25,7 +25,10 @@
   {{- end }}
   {{- $_ := merge $container (dict "name" "sweep" "env" $env "args" (list "storage" "sweep" "--yes" "--keep" $sweep.keep)) }}
   {{- $_ := merge $pod (dict "restartPolicy" "Never" "containers" (list $container)) }}
-  {{- include "metasrv.pod" (list (first .) $pod $values.datanodes) }}
+  {{- /* Terms about other pods are meant for the datanodes. They could leave the sweep without any machine. */}}
+  {{- $affinity := (hasKey $values.datanodes "affinity" | ternary $values.datanodes $values).affinity | default dict }}
+  {{- $own := set (deepCopy $values.datanodes) "affinity" (pick $affinity "nodeAffinity") }}
+  {{- include "metasrv.pod" (list (first .) $pod "datanode-sweep" $own) }}
   {{- $labels := dict "app.kubernetes.io/name" "datanode-sweep" }}
   {{- $template := dict "metadata" (dict "labels" (merge (dict "metasrv/client" "true") $labels)) "spec" $pod }}
   {{- $job := dict "spec" (dict "backoffLimit" 2 "activeDeadlineSeconds" 43200 "template" $template) }}

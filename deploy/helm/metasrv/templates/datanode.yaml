@@ -53,6 +53,6 @@
     {{- $container := first $set.spec.template.spec.containers }}
     {{- $_ := dict "name" "DATANODE_MAX_REGIONS" "value" (int64 . | toString) | append $container.env | set $container "env" }}
   {{- end }}
-  {{- include "metasrv.pod" (list $ $set.spec.template.spec .Values.datanodes) }}
+  {{- include "metasrv.pod" (list $ $set.spec.template.spec "datanode" .Values.datanodes) }}
   {{- include "metasrv.print" (list $ $objects) }}
 {{- end }}

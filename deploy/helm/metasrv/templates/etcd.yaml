@@ -7,6 +7,6 @@
   {{- if .Values.tls.enabled }}{{ include "metasrv.patch" (list $ $set "tls-etcd/etcd.yaml") }}{{ end }}
   {{- if include "metasrv.peerTls" . }}{{ include "metasrv.patch" (list $ $set "tls-etcd-peers/etcd.yaml") }}{{ end }}
   {{- if .Values.separateMachines }}{{ include "metasrv.patch" (list $ $set "separate-machines/etcd.yaml") }}{{ end }}
-  {{- include "metasrv.pod" (list $ $set.spec.template.spec .Values.etcd) }}
+  {{- include "metasrv.pod" (list $ $set.spec.template.spec "etcd" .Values.etcd) }}
   {{- include "metasrv.print" (list $ $objects) }}
 {{- end }}

@@ -51,5 +51,5 @@
   {{- include "metasrv.patch" (list $ $set "tls-etcd-client/metasrv.yaml") }}
   {{- $_ := set (first $pod.volumes).secret "secretName" $secret }}
 {{- end }}
-{{- include "metasrv.pod" (list $ $pod dict) }}
+{{- include "metasrv.pod" (list $ $pod "metasrv" dict) }}
 {{- include "metasrv.print" (list $ $objects) }}
