@@ -18,7 +18,7 @@ jobs:
       image: rust:1.100-bookworm
       options: --privileged --init --shm-size 8g --volume /var/lib/docker
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - uses: mamba-org/setup-micromamba@v3
       - &nextest
         uses: taiki-e/install-action@v2
@@ -42,7 +42,7 @@ jobs:
       CARGO_INCREMENTAL: 0
       GIT_COMMIT: ${{ github.sha }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - uses: mamba-org/setup-micromamba@v3
       - *nextest
       - *prepare

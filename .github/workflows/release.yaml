@@ -11,7 +11,7 @@ jobs:
   version:
     runs-on: ubuntu-24.04
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - name: The tag must name the version in Cargo.toml
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
 
@@ -29,7 +29,7 @@ jobs:
     # The packages need a C library at least as new as this one.
     container: rust:1.100-bookworm
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - run: cargo install --locked mdbook@0.5.2 mdbook-mermaid@0.17.0
       - run: GIT_COMMIT=$GITHUB_SHA make package
       - run: tar -C target/dist/static -czf "target/dist/metasrv-static-${GITHUB_REF_NAME#v}-linux-$(uname -m).tar.gz" metasrv metactl datanode
@@ -47,7 +47,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - run: docker build -f deploy/docker/Dockerfile --build-arg GIT_COMMIT="$GITHUB_SHA" -t "metasrv:${GITHUB_REF_NAME#v}" .
       - run: docker save "metasrv:${GITHUB_REF_NAME#v}" | gzip >"metasrv-image-${GITHUB_REF_NAME#v}-linux-$(uname -m).tar.gz"
         shell: bash

@@ -52,7 +52,7 @@ services:
     environment:
       METASRV_ETCD_ENDPOINTS: http://etcd:2379
       METASRV_INITIAL_FENCING: "on"
-      METASRV_GRPC_ADDR: 0.0.0.0:3002
+      METASRV_GRPC_ADDR: "[::]:3002"
       # The port is not published, so only this machine and the other containers reach it.
       METASRV_ALLOW_PLAINTEXT: "true"
       METASRV_ADVERTISE_ADDR: metasrv:3002
@@ -62,7 +62,7 @@ services:
     depends_on: [etcd]
 
   etcd:
-    image: ${ETCD_IMAGE:-quay.io/coreos/etcd:v3.5.36}
+    image: ${ETCD_IMAGE:-quay.io/coreos/etcd:v3.5.37}
     command: ["/usr/local/bin/etcd"]
     environment:
       ETCD_DATA_DIR: /var/lib/etcd

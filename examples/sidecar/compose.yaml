@@ -21,7 +21,7 @@ services:
     image: ${METASRV_IMAGE:-metasrv:dev}
     command: ["serve", "--embedded", "/var/lib/datanode/metasrv"]
     environment:
-      METASRV_GRPC_ADDR: 0.0.0.0:3002
+      METASRV_GRPC_ADDR: "[::]:3002"
       # The port is not published, so only this machine and the other containers reach it.
       METASRV_ALLOW_PLAINTEXT: "true"
       METASRV_ADVERTISE_ADDR: metasrv:3002

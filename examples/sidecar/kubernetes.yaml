@@ -33,7 +33,7 @@ spec:
           env:
             - {name: DATANODE_METASRV, value: "metasrv.metasrv.svc:3002"}
             - {name: DATANODE_REGIONS, value: "8"}
-            - {name: DATANODE_HTTP_ADDR, value: "0.0.0.0:7002"}
+            - {name: DATANODE_HTTP_ADDR, value: "[::]:7002"}
             - {name: DATANODE_SHUTDOWN_TIMEOUT, value: 25s}
             - {name: DATANODE_TLS_CA, value: /etc/tls/ca.crt}
             - {name: DATANODE_TLS_CERTIFICATE, value: /etc/tls/tls.crt}

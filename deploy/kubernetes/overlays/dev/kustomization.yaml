@@ -21,7 +21,7 @@ patches:
       - {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: METASRV_INITIAL_FENCING, value: "on"}}
 images:
   - {name: metasrv, newName: metasrv, newTag: dev}
-  - {name: etcd, newName: quay.io/coreos/etcd, newTag: v3.5.36}
+  - {name: etcd, newName: quay.io/coreos/etcd, newTag: v3.5.37}
 labels:
   - pairs:
       app.kubernetes.io/part-of: metasrv
