@@ -177,6 +177,8 @@ pub struct Vitals {
     port_has_worked: bool,
     /// Whether any leader has connected to the port of any process of this datanode.
     port_was_reached: bool,
+    /// Whether the latest probe got no connection. A port whose process hangs still accepts one.
+    is_port_closed: bool,
     /// Whether failed probes count against the datanode.
     port_counts: bool,
     /// The failing requests, if they fail in most regions.
@@ -198,6 +200,7 @@ impl Vitals {
         probes: Run::NONE,
         previous_probe_at: BootTime::ZERO,
         port_has_worked: false,
+        is_port_closed: false,
         port_was_reached: false,
         port_counts: false,
         requests: None,
@@ -238,6 +241,11 @@ impl Vitals {
             (self.port_has_worked, self.port_was_reached, self.port_counts) = (true, true, true);
         }
         self.update_probation(at);
+    }
+
+    /// Records whether the latest probe got a connection.
+    pub fn record_connection(&mut self, is_connected: bool) {
+        self.is_port_closed = !is_connected;
     }
 
     /// Decides whether the failed probes count against the datanode. `is_rejected` means that the latest probe got a

@@ -5,6 +5,7 @@
 //!
 //! - Each datanode that joins the pool *replaces* one that fell silent before.
 //! - An automatic id expires after a limited silence, because a restarted process draws another one.
+//! - So does a datanode whose machine keeps refusing connections, which a network fault would not deliver.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,12 +16,12 @@ use crate::guard::Safeguard;
 use crate::id::{ClusterId, NodeId};
 use crate::time::BootTime;
 
-/// Silence after which a datanode with an automatic id is no longer expected back.
-const AUTOMATIC_ID_WAIT: Duration = Duration::from_secs(45);
+/// Silence after which a datanode that can expire is no longer expected back.
+const EXPIRY_WAIT: Duration = Duration::from_secs(45);
 
 /// The same limit while a pool has a live member for each awaited one. The live ones may be replacements that started in
 /// advance, and are unlikely to be overloaded. The limit leaves time to fail over within 30 s.
-const MATCHED_ID_WAIT: Duration = Duration::from_secs(25);
+const MATCHED_EXPIRY_WAIT: Duration = Duration::from_secs(25);
 
 /// The longest time for which failovers wait to see whether the brake engages.
 const MAX_UNDECIDED: Duration = Duration::from_secs(1);
@@ -61,7 +62,7 @@ pub struct Census {
     live: usize,
     doubted: usize,
     newcomers: Vec<(Moment, NodeId)>,
-    /// The last heartbeat of each silent member, and the length of its silence if its id can expire.
+    /// The last heartbeat of each silent member, and the length of its silence if it can expire.
     silent: Vec<(Moment, NodeId, Option<Duration>)>,
 }
 
@@ -77,9 +78,9 @@ impl Census {
         self.newcomers.push((joined, node));
     }
 
-    /// Adds a member that is silent without a known cause, and has regions or had some a moment ago.
-    pub fn add_silent(&mut self, node: NodeId, heard: Moment, is_automatic: bool, silence: Duration) {
-        let can_expire = is_automatic && Safeguard::AutomaticIdsExpire.is_enabled();
+    /// Adds a member that is silent without a known cause, and has regions or had some a moment ago. With
+    /// `can_expire`, it is awaited only for a limited time.
+    pub fn add_silent(&mut self, node: NodeId, heard: Moment, can_expire: bool, silence: Duration) {
         self.silent.push((heard, node, can_expire.then_some(silence)));
     }
 }
@@ -120,7 +121,7 @@ impl Pool {
         // After a long network fault, the first member that returns must not get the regions of all others.
         let may_expire = self.live_since.is_some_and(|since| now.since(since) >= Limits::default().calm);
         let unreplaced = || census.silent.iter().filter(|(_, node, _)| !self.replaced.contains_key(node));
-        let wait = if census.live >= unreplaced().count() { MATCHED_ID_WAIT } else { AUTOMATIC_ID_WAIT };
+        let wait = if census.live >= unreplaced().count() { MATCHED_EXPIRY_WAIT } else { EXPIRY_WAIT };
         let awaited = unreplaced().filter(|(.., silence)| !may_expire || *silence < Some(wait)).count();
         self.counts = FleetHealth { nodes: census.live + awaited, silent: awaited };
         self.brake.observe(self.counts, now);

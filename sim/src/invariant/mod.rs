@@ -174,18 +174,6 @@ pub fn routes_in(etcd: &ModelEtcd) -> Vec<(u64, RouteRecord)> {
     routes.collect()
 }
 
-/// Returns the datanodes that have received a region from an impaired one, according to the stored events.
-pub fn evacuation_targets(world: &World) -> Vec<u64> {
-    let stored = world.etcd.stored(&format!("{PREFIX}/v1/timeline/"));
-    let records = stored.iter().filter_map(|(_, value)| decoded::<EventsRecord>(Some(value)));
-    let why = metasrv_core::failover::Unserved::Impaired.to_string();
-    let events = records.flat_map(|record| record.events);
-    events
-        .filter(|it| it.kind == "region_failed_over" && it.why.starts_with(&why))
-        .map(|it| it.node_id)
-        .collect()
-}
-
 /// Returns the stored placement records by region.
 fn placements(world: &World) -> BTreeMap<u64, PlacementRecord> {
     let stored = world.etcd.stored(&format!("{PREFIX}/v1/placement/"));

@@ -6,7 +6,7 @@ use rand::seq::IndexedRandom as _;
 
 use super::{Broken, LOOK, Run, broken};
 use crate::fault::Action;
-use crate::invariant::{evacuation_targets, i13_converges, routes};
+use crate::invariant::{i13_converges, routes};
 use crate::world::{World, nanos};
 
 const NAME: &str = "I24 containment";
@@ -51,10 +51,7 @@ impl Run {
     }
 
     fn restart_with_closed_port(&mut self) -> Result<(), Broken> {
-        // The target of an evacuation keeps its regions for 10 minutes, if it becomes impaired too.
-        let (mut movable, targets) = (routes(&self.world), evacuation_targets(&self.world));
-        movable.retain(|(_, route)| !targets.contains(&route.node_id));
-        let Some((_, route)) = movable.choose(&mut self.random).cloned() else { return Ok(()) };
+        let Some((_, route)) = routes(&self.world).choose(&mut self.random).cloned() else { return Ok(()) };
         let host = format!("d{}", route.node_id);
         self.world.trace.say("sim", &format!("{host} restarts with a closed port"));
         self.world.act(&Action::ClosePorts(host.clone(), true));

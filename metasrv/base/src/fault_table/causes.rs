@@ -169,6 +169,9 @@ causes! {
     EvacuationHeld in "waiting", NO_MOVE => {
         /// A safeguard keeps regions on an impaired datanode.
         EvacuationHeld: Situation::ChecksFail.templates().0;
+        /// The same, because a region that the datanode has received may be the cause.
+        EvacuationSuspected: "Repair {nodes} if you can. If no region has caused the fault, move the regions with \
+            `metactl node drain {id}`. If that does not finish, kill {its} {process}.";
         /// The same, but an override would move the regions.
         EvacuationNeedsMajority: "Repair {nodes} if you can. If the working datanodes can carry the load, move the \
             regions to them.", OVERRIDE_COMMAND;

@@ -5,7 +5,7 @@
 //! | fencing | Regions leave only on a storage that fences, because a hung write is the one that lands late | [`Guards::decide`] |
 //! | 1, majority | More than half of the storage's datanodes that report checks must pass them, and must have done so for 30 s | [`Guards::observe`], [`Guards::decide`] |
 //! | 2, another zone first | Neighbours often fail a few seconds apart | [`crate::failover::plan_evacuation`] |
-//! | 3, no third datanode | A datanode that received evacuated regions in the last 10 minutes keeps its regions, because one of them may be the cause. The received ones go back once | [`Guards::decide`], [`Guards::way_back`] |
+//! | 3, no third datanode | A datanode that received evacuated regions in the last 10 minutes keeps its regions, because one of them may be the cause. The received ones go back once. No region closes a port, so that fault alone holds none | [`Guards::decide`], [`Guards::way_back`] |
 //! | 4, probation | An impaired datanode receives regions again only after 60 s of passed checks | [`Vitals::fitness`] |
 //!
 //! The state is kept in memory, so a new leader starts without it.
@@ -207,7 +207,9 @@ impl Guards {
         let targets: BTreeSet<NodeId> =
             voters().filter(|it| it.is_free_of(fault)).map(|it| it.node).collect();
         let majority = |is_met: bool| is_overridden || holds(Rule::EvacuationNeedsMajority, is_met);
-        let suspected_until = self.received_at.get(&source.node).map(|at| *at + SUSPICION_PERIOD);
+        let is_only_closed = fault.is_port && vitals.is_port_closed && !vitals.has_failed_check();
+        let received_at = self.received_at.get(&source.node).filter(|_| !is_only_closed);
+        let suspected_until = received_at.map(|at| *at + SUSPICION_PERIOD);
         let hold = if !majority(self.outage(source.storage).is_none()) {
             Some(Hold::StorageDown)
         } else if !holds(Rule::NoThirdDatanode, suspected_until.is_none_or(|until| now >= until)) {

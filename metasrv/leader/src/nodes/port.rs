@@ -41,6 +41,8 @@ struct AbsenceProbes {
     /// Number of probes that something running responded to or reset.
     open: u8,
     is_refused: bool,
+    /// Number of the latest probes that were all refused.
+    refusals: u8,
 }
 
 /// The behaviour of a datanode's port after its process has exited.
@@ -61,6 +63,9 @@ impl PortEvidence {
     /// because it may reach a new process that has not connected yet.
     const ABSENCE_PROBES: u8 = 2;
 
+    /// Number of refusals in a row that show a machine without a datanode.
+    const LASTING_REFUSALS: u8 = 3;
+
     /// Returns the behaviour of the port after the latest exit that showed one.
     pub fn after_exit(&self) -> Option<PortAfterExit> {
         match self.absence {
@@ -76,16 +81,23 @@ impl PortEvidence {
         self.responds.is_some() && probes.is_none_or(|it| !it.is_refused && it.count < Self::ABSENCE_PROBES)
     }
 
+    /// Returns whether the port has refused all of the latest probes since `process` stopped sending heartbeats.
+    pub fn keeps_refusing(&self, process: Option<Incarnation>) -> bool {
+        self.absence
+            .is_some_and(|probes| probes.process == process && probes.refusals >= Self::LASTING_REFUSALS)
+    }
+
     /// Records that the port refused a connection after `process` had stopped sending heartbeats.
     pub(super) fn record_refusal(&mut self, process: Option<Incarnation>) {
-        self.absence_of(process).is_refused = true;
+        let probes = self.absence_of(process);
+        (probes.is_refused, probes.refusals) = (true, probes.refusals.saturating_add(1));
     }
 
     /// Records any other probe after `process` had stopped sending heartbeats. `is_open` is false for a
     /// timeout, which a hung process or a dead machine causes too.
     pub(super) fn record_absence_probe(&mut self, process: Option<Incarnation>, is_open: bool) {
         let probes = self.absence_of(process);
-        probes.count = probes.count.saturating_add(1);
+        (probes.count, probes.refusals) = (probes.count.saturating_add(1), 0);
         probes.open = probes.open.saturating_add(is_open.into());
     }
 
@@ -101,7 +113,13 @@ impl PortEvidence {
         if self.absence.is_some_and(|probes| probes.process != process) {
             self.record_presence(process);
         }
-        self.absence.get_or_insert(AbsenceProbes { process, count: 0, open: 0, is_refused: false })
+        self.absence.get_or_insert(AbsenceProbes {
+            process,
+            count: 0,
+            open: 0,
+            is_refused: false,
+            refusals: 0,
+        })
     }
 }
 

@@ -59,6 +59,7 @@ impl NodeTable {
         let is_unsettled = |calls: Calls| calls.wants_trial || calls.keep_failing();
         if (health.needs_keyspace() && health.standing() != Some(&Standing::Good))
             || health.vitals().calls().is_some_and(is_unsettled)
+            || health.awaits_keyspace_rules()
         {
             self.application_review.store(true, Ordering::Relaxed);
         }

@@ -284,6 +284,7 @@ impl Fault {
             FaultKind::CertificateRejected => Situation::CertificateRejected,
             FaultKind::PortUnreachable { .. } => Situation::PortUnreachable,
             FaultKind::ChecksFail { .. } => Situation::ChecksFail,
+            FaultKind::EvacuationHeld { guard: "suspected", .. } => Situation::EvacuationSuspected,
             FaultKind::EvacuationHeld { can_override: false, .. } => Situation::EvacuationHeld,
             FaultKind::EvacuationHeld { .. } => Situation::EvacuationNeedsMajority,
             FaultKind::StorageDown { can_override: true, .. } => Situation::StoragePartlyDown,

@@ -5,6 +5,9 @@
 //!
 //! A datanode that has stopped is probed twice more. If its port is still open, a proxy is in front of it, and
 //! no probe can detect its crash. That result is only shown to operators.
+//!
+//! While a brake holds the regions of a silent datanode, its port is probed routinely. The brake does not wait long for
+//! one that keeps refusing connections.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -85,7 +88,8 @@ impl ReachabilityProber {
             match entry.liveness.has_stream() {
                 true => entry.health.next_probe_at() <= now && is_serving(&cx.leader, entry, now),
                 false => {
-                    entry.liveness.port_evidence().needs_absence_probe(entry.process.current())
+                    (entry.liveness.port_evidence().needs_absence_probe(entry.process.current())
+                        || (entry.health.next_probe_at() <= now && is_awaited(cx, entry.key(), entry)))
                         && has_stopped(&cx.leader, entry, now)
                 }
             }
@@ -101,8 +105,9 @@ impl ReachabilityProber {
         for (_, node) in due.into_iter().take(MAX_PROBES) {
             let Some(mut entry) = cx.leader.nodes().lock(&node) else { continue };
             let was_serving = entry.liveness.has_stream();
-            // A datanode that returns is probed at once, which revokes the result of a false absence.
-            entry.schedule_probe(if was_serving { now + interval } else { now });
+            // A datanode that returns from a short absence is probed at once, which revokes the result of a false one.
+            let is_routine = was_serving || is_awaited(cx, &node, &entry);
+            entry.schedule_probe(if is_routine { now + interval } else { now });
             let target =
                 Target { node, process: entry.process.current(), addr: entry.labels.addr().to_owned() };
             let (peers, began) = (cx.peers.clone(), ProbeStart::new(&cx.leader, now));
@@ -125,6 +130,14 @@ fn is_serving(leader: &Leader, node: &Node, now: BootTime) -> bool {
 fn has_stopped(leader: &Leader, node: &Node, now: BootTime) -> bool {
     let nodes = leader.nodes();
     !node.liveness.has_stream() && !matches!(nodes.health(node, &nodes.silence_clock(), now), Health::Alive)
+}
+
+/// Returns whether a brake may hold the regions of a datanode whose port a leader has reached before.
+fn is_awaited(cx: &Context, key: &NodeKey, node: &Node) -> bool {
+    node.health.vitals().port_was_reached()
+        && !node.regions.is_empty()
+        && !node.is_dead()
+        && cx.pools.brake(&node.pool(key)).is_some_and(|brake| brake.is_engaged())
 }
 
 /// Returns whether the port is probed every second: it fails, and that either counts or has just begun.

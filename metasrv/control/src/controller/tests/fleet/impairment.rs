@@ -235,6 +235,18 @@ async fn a_port_that_never_worked_and_one_that_dies_lose_their_regions() {
     assert_eq!(world.regions_of(1), [], "the new leader has never reached the port either");
 }
 
+/// Each port in turn is closed for a while, so that its datanode has received regions from the previous ones.
+#[tokio::test(start_paused = true)]
+async fn a_closed_port_strands_no_region_on_the_target_of_an_evacuation() {
+    let world = fleet(Installation::New, vec![Spec::default(); 5]).await;
+    for id in 1..=3 {
+        world.machine(id, |machine| machine.spec.listens = false);
+        world.wait_until(20, |world| world.regions_of(id).is_empty()).await;
+        world.machine(id, |machine| machine.spec.listens = true);
+        sleep(10).await;
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_has_never_reached_a_port_says_that_it_cannot_tell() {
     let world = fleet(Installation::New, vec![Spec { listens: false, ..Spec::default() }; 3]).await;

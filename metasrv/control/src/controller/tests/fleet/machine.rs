@@ -134,6 +134,8 @@ pub(super) struct Machines {
     pub clock: Arc<dyn Clock>,
     pub running: Mutex<BTreeMap<u64, Machine>>,
     pub leading: Mutex<Option<(Arc<ActiveLeader>, Arc<HeartbeatMailbox>)>>,
+    /// The datanodes whose machines have vanished. That of any other stopped datanode refuses connections.
+    pub vanished: Mutex<Vec<u64>>,
     /// A region that hangs the storage of every datanode that has it open.
     pub poison: Mutex<Option<RegionId>>,
     /// The only region that reports a size.
@@ -318,6 +320,9 @@ pub(super) struct Ports(pub Arc<Machines>);
 impl Network for Ports {
     async fn connect(&self, addr: &str) -> std::io::Result<Connection> {
         let id: u64 = addr.trim_start_matches("h:").parse().unwrap();
+        if self.0.vanished.lock().contains(&id) && !self.0.running.lock().contains_key(&id) {
+            return Err(std::io::ErrorKind::HostUnreachable.into());
+        }
         if !self.0.running.lock().get(&id).is_some_and(|machine| machine.spec.listens) {
             return Err(std::io::ErrorKind::ConnectionRefused.into());
         }

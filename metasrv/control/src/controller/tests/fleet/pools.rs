@@ -7,6 +7,7 @@ use super::world::{Installation, ROUND, World, sleep};
 #[tokio::test(start_paused = true)]
 async fn replacements_release_the_brake_across_a_change_of_leader_and_restarts_do_not() {
     let mut world = fleet(Installation::New, vec![Spec::default(); 4]).await;
+    world.machines.vanished.lock().extend(1..=4);
     (1..=4).for_each(|id| world.kill(id));
     sleep(10).await;
     world.start(1, Spec::default());
@@ -17,6 +18,25 @@ async fn replacements_release_the_brake_across_a_change_of_leader_and_restarts_d
     assert_eq!((world.failovers().await.len(), world.writable().len()), (0, 16));
     world.start(6, Spec::default());
     world.wait_until(3, |world| world.writable().len() == 64).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_brake_waits_for_vanished_machines_but_not_for_those_that_refuse_connections() {
+    for (has_vanished, changes_leader) in [(false, false), (false, true), (true, false)] {
+        let mut world = fleet(Installation::New, vec![Spec::default(); 5]).await;
+        let regions = world.writable().len();
+        // A later leader learns from the store that the ports were reached.
+        sleep(30).await;
+        world.machines.vanished.lock().extend((1..=3).filter(|_| has_vanished));
+        (1..=3).for_each(|id| world.kill(id));
+        if changes_leader {
+            world.change_leader().await;
+        }
+        sleep(20).await;
+        assert!(world.writable().len() < regions, "the brake holds at first");
+        sleep(40).await;
+        assert_eq!(world.writable().len() == regions, !has_vanished, "{changes_leader}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

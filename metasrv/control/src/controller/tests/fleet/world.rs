@@ -82,6 +82,7 @@ impl World {
             running: Mutex::default(),
             leading: Mutex::default(),
             poison: Mutex::default(),
+            vanished: Mutex::default(),
             large: Mutex::default(),
             oversized: Mutex::default(),
             damaged: Mutex::default(),
