@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use datanode::internal::budget::{Account, Limit, Search, ranked};
+use datanode::internal::budget::{Account, Culprit, Limit, Search, ranked};
 use datanode::internal::lock;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
@@ -135,7 +135,8 @@ impl Slots {
             Err(shortage) => shortage,
         };
         let is_own_excess = matches!(shortage.0, Some(Group::Key(_) | Group::Connection(_)));
-        let has_hope = self.search.run(|| self.end_stalled(shortage)) || (is_patient && !is_own_excess);
+        let last = if is_patient { Culprit::Other } else { Culprit::Regular };
+        let has_hope = self.search.run(|| self.end_stalled(shortage, last)) || (is_patient && !is_own_excess);
         if !has_hope || Arc::strong_count(&self.waiting) > MAX_WAITING {
             return Err(shortage);
         }
@@ -151,8 +152,9 @@ impl Slots {
         Err(shortage)
     }
 
-    /// Ends the clients in the way that have stalled longest, and returns whether there was any.
-    fn end_stalled(&self, Shortage(group): Shortage) -> bool {
+    /// Ends the clients in the way that have stalled longest, down to those that wait for `last`. Returns whether there
+    /// was any.
+    fn end_stalled(&self, Shortage(group): Shortage, last: Culprit) -> bool {
         let is_in_the_way = |(groups, _): &&(Groups, _)| group.is_none() || groups.contains(&group);
         let holders: Vec<_> =
             lock(&self.state).holders.values().filter(is_in_the_way).map(|(_, it)| Arc::clone(it)).collect();
@@ -160,7 +162,8 @@ impl Slots {
         if holders.iter().filter(|it| it.is_ending()).count() >= Arc::strong_count(&self.waiting) {
             return true;
         }
-        let ended = ranked(holders, Account::stalled_for).take(1 + self.total / 256);
+        let stalled = |it: &Account| it.stalled_for().filter(|(culprit, _)| *culprit >= last);
+        let ended = ranked(holders, stalled).take(1 + self.total / 256);
         ended.map(|account| account.end(self.limit)).count() > 0
     }
 }

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use metasrv_tests::http::get;
 use metasrv_tests::sidecar::crowd::{Conversation, Crowd, Scene, with_small_packets};
 use metasrv_tests::skip;
 use metasrv_tests::wait::eventually;
+use rustix::process::{Signal, geteuid};
 use tokio::time::sleep;
 
 use super::LONG;
@@ -17,9 +19,7 @@ async fn assert_no_harm(scene: &mut Scene) {
 
 /// Sends a crowd to each sidecar in turn, until `limit` has refused or ended some of it.
 fn harms_nobody(crowd: Crowd, count: usize, descriptors: Option<u32>, limit: &str) {
-    if skip::unless(
-        rustix::process::geteuid().is_root().then_some(()).ok_or("a namespace needs root".to_owned()),
-    ) {
+    if skip::unless(geteuid().is_root().then_some(()).ok_or("a namespace needs root".to_owned())) {
         return;
     }
     let refusals = format!(r#"refusals_total{{limit="{limit}"}}"#);
@@ -81,6 +81,51 @@ fn one_connection_that_stops_reading() {
 #[test]
 fn slow_uploads() {
     harms_nobody(Crowd::UploadsSlowly, 1_200, None, "memory");
+}
+
+/// Five regular clients upload through the second sidecar, and the crowd reaches the owner while something else delays them.
+fn delayed_uploads_survive(is_application_late: bool) {
+    if skip::unless(geteuid().is_root().then_some(()).ok_or("a namespace needs root".to_owned())) {
+        return;
+    }
+    with_small_packets(async || {
+        let scene = Scene::start(None).await;
+        let (owner, relay) = (&scene.nodes[0], &scene.nodes[1]);
+        let entry = if is_application_late { owner } else { relay };
+        let mut clients: Vec<_> =
+            (0..5).map(|key| Conversation::new(&entry.public, &key.to_string())).collect();
+        for client in &mut clients {
+            client.take_turn(1).await.and(client.take_turn(1).await).unwrap();
+        }
+        let crowd = async {
+            eventually(LONG, "the uploads have begun", async || {
+                (owner.metric("requests").await == 5).then_some(()).ok_or("they have not")
+            })
+            .await;
+            if !is_application_late {
+                relay.sidecar.process.signal(Signal::STOP);
+            }
+            sleep(Duration::from_millis(1_100)).await;
+            let crowd = Crowd::UploadsSlowly.gather(&owner.public, 1_200);
+            sleep(Duration::from_secs(2)).await;
+            relay.sidecar.process.signal(Signal::CONT);
+            crowd
+        };
+        let uploads = join_all(clients.iter_mut().map(|client| client.upload(is_application_late)));
+        let (results, _crowd) = tokio::join!(uploads, crowd);
+        assert!(results.iter().all(Result::is_ok), "{results:?}");
+        assert!(owner.metric(r#"refusals_total{limit="memory"}"#).await > 0, "the memory never ran short");
+    });
+}
+
+#[test]
+fn uploads_that_wait_for_the_application() {
+    delayed_uploads_survive(true);
+}
+
+#[test]
+fn uploads_that_wait_for_another_sidecar() {
+    delayed_uploads_survive(false);
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! [`Budget`]: the memory that a proxy spends on its clients, and the rule by which it takes some back.
 //!
 //! An [`Account`] records what one connection or HTTP/2 stream holds, and since when it has waited for its client. A
-//! waiting client keeps what it holds until something runs short. The one that has waited longest is then ended.
+//! waiting client keeps what it holds until something runs short. Those that have waited longest are then ended,
+//! newcomers first.
 
 // The shard layer's ports have no budget.
 #![cfg_attr(not(feature = "internal"), allow(dead_code, unused_imports))]
@@ -19,7 +20,7 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 
-pub use self::account::{Account, Charge, Exchange, Required};
+pub use self::account::{Account, Charge, Culprit, Exchange, Required};
 pub(super) use self::account::{Farewell, Sender};
 pub use self::flow::Flow;
 pub use self::refusals::{Limit, Refusals};
@@ -89,6 +90,7 @@ pub struct Budget {
     next_id: AtomicUsize,
     accounts: Mutex<HashMap<usize, Weak<Account>>>,
     search: Search,
+    last_search: Search,
     /// The times of the latest sweeps, the oldest first.
     sweeps: Mutex<[Instant; SWEEPS_PER_STALL]>,
     /// The refused requests and the ended clients.
@@ -98,10 +100,21 @@ pub struct Budget {
 impl Budget {
     /// Creates a budget, and spawns the task that enforces it.
     pub fn start(limit: usize) -> Arc<Budget> {
-        let (used, next_id, accounts, search, refusals) = Default::default();
+        let (used, next_id, accounts, search, last_search, refusals) = Default::default();
         let [reserve, repeatable] = [limit / 8; 2].map(|bytes| Arc::new(Semaphore::new(bytes)));
         let sweeps = Mutex::new([Instant::now(); SWEEPS_PER_STALL]);
-        let budget = Budget { limit, used, reserve, repeatable, next_id, accounts, search, sweeps, refusals };
+        let budget = Budget {
+            limit,
+            used,
+            reserve,
+            repeatable,
+            next_id,
+            accounts,
+            search,
+            last_search,
+            sweeps,
+            refusals,
+        };
         let budget = Arc::new(budget);
         let weak = Arc::downgrade(&budget);
         tokio::spawn(async move {
@@ -140,16 +153,24 @@ impl Budget {
     fn make_room(&self, bytes: usize, priority: Priority) -> bool {
         let limit = if priority == Priority::Bulk { self.limit - self.limit / 8 } else { self.limit };
         let excess = (self.used() + bytes).saturating_sub(limit);
-        excess == 0 || self.search.run(|| self.reclaim(excess))
+        excess == 0 || self.search.run(|| self.reclaim(excess, Culprit::Regular))
     }
 
-    /// Ends the clients that have held memory longest without progress. Returns whether that frees `excess` bytes.
-    fn reclaim(&self, excess: usize) -> bool {
+    /// Like [`Budget::make_room`] for a regular client that has waited in vain. It may also end exchanges that wait for
+    /// the application or for another sidecar, which could otherwise hold the whole budget.
+    fn make_last_room(&self, bytes: usize) -> bool {
+        self.last_search
+            .run(|| self.reclaim((self.used() + bytes).saturating_sub(self.limit), Culprit::Other))
+    }
+
+    /// Ends the exchanges that have held memory longest without progress, down to those that wait for `last`. Returns
+    /// whether that frees `excess` bytes.
+    fn reclaim(&self, excess: usize, last: Culprit) -> bool {
         let accounts = self.accounts();
         let mut freed: usize = accounts.iter().filter(|it| it.is_ending()).map(|it| it.bytes()).sum();
         // The surplus spares the next requests a search.
         let wanted = if freed < excess { excess + self.limit / 64 } else { 0 };
-        for account in ranked(accounts, Account::hoards_for) {
+        for account in ranked(accounts, |it| it.hoards_for().filter(|(culprit, _)| *culprit >= last)) {
             if freed >= wanted {
                 break;
             }
@@ -233,6 +254,36 @@ mod tests {
                 assert!(account.waits_for().is_none(), "{delays} of {delay:?}");
             }
         }
+    }
+
+    /// Each of the regular uploads began to wait before the crowd.
+    #[tokio::test(start_paused = true)]
+    async fn a_crowd_ends_no_upload_that_waits_for_the_application_or_for_another_sidecar() {
+        let budget = Budget::start(8 * MIB);
+        let account = Account::for_connection(&budget, true);
+        account.begin(None).record_response(true);
+        let (unread_upload, forwarded) = (account.begin(None), exchange(&budget));
+        let _chunk = Flow::new(&unread_upload, Direction::ToServer, MIB).send(vec![0; SMALL_BYTES].into());
+        forwarded.record_peer(false);
+        let (mut sender, _backlog) =
+            (Sender::new(Arc::clone(&forwarded)), forwarded.require(MIB, Priority::Regular));
+        sender.record(std::task::Poll::Pending);
+        sleep(STALL * 2).await;
+
+        let crowd: Vec<_> = (0..12).map(|_| unread(&budget)).collect();
+        for _ in 0..8 {
+            drop(exchange(&budget).require(MIB, Priority::Bulk));
+            sleep(STALL / 4).await;
+            assert!(!unread_upload.account.is_ending() && !forwarded.account.is_ending());
+        }
+        assert!(crowd.iter().any(|(exchange, _)| exchange.account.waits_for().is_none()));
+
+        // Only a regular client that finds no other room ends them.
+        drop(crowd);
+        let mut rest = exchange(&budget).charge();
+        rest.set(6 * MIB);
+        assert!(exchange(&budget).wait_for_reserve(MIB).await.is_some());
+        assert!(unread_upload.account.is_ending() || forwarded.account.is_ending());
     }
 
     #[tokio::test(start_paused = true)]

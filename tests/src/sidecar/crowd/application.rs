@@ -12,6 +12,9 @@ static FILLER: [u8; 1 << 15] = [b'x'; 1 << 15];
 /// Time after which a slow request is answered.
 const SLOW: Duration = Duration::from_secs(12);
 
+/// Time after which the body of a request with the segment `late` is read.
+const LATE: Duration = Duration::from_secs(4);
+
 pub(super) async fn serve(listener: TcpListener) {
     while let Ok((socket, _)) = listener.accept().await {
         tokio::spawn(async move {
@@ -44,6 +47,9 @@ pub(super) async fn skip_body(socket: &mut BufReader<TcpStream>, head: &str) -> 
 /// Responds with as many bytes as the path's last segment says, and in chunks if that begins with `chunks-`.
 async fn respond(socket: &mut BufReader<TcpStream>) -> Option<()> {
     let head = read_head(socket).await.ok()?;
+    if head.contains("/late/") {
+        tokio::time::sleep(LATE).await;
+    }
     let received = skip_body(socket, &head).await?;
     let action = head.split(' ').nth(1)?.rsplit('/').next()?;
     if action == "slow" {

@@ -110,6 +110,18 @@ impl Conversation {
             6 => (0, "chunks-", 50_000),
             turn => (turn % 2 * 500, "", 500),
         };
+        self.exchange(sent, form, wanted).await
+    }
+
+    /// Uploads 32 MB. With `is_read_late`, the application computes for a while before it reads them.
+    ///
+    /// # Errors
+    /// The response, or the failure of the connection.
+    pub async fn upload(&mut self, is_read_late: bool) -> Result<(), String> {
+        self.exchange(32_000_000, if is_read_late { "late/" } else { "" }, 10).await
+    }
+
+    async fn exchange(&mut self, sent: usize, form: &str, wanted: u64) -> Result<(), String> {
         let mut socket = match self.socket.take() {
             Some(socket) => socket,
             None => BufReader::new(TcpStream::connect(&self.addr).await.map_err(|error| error.to_string())?),
@@ -117,7 +129,7 @@ impl Conversation {
         let line = format!("{} /k/{}/{form}{wanted}", if sent > 0 { "PUT" } else { "GET" }, self.key);
         let head = format!("{line} HTTP/1.1\r\nhost: crowd\r\ncontent-length: {sent}\r\n\r\n");
         socket
-            .write_all(&[head.as_bytes(), &FILLER[..sent]].concat())
+            .write_all(&[head.as_bytes(), &vec![b'x'; sent]].concat())
             .await
             .map_err(|error| error.to_string())?;
         let head = read_head(&mut socket).await?;

@@ -32,6 +32,17 @@ pub enum Farewell {
     Timeout,
 }
 
+/// The party for which an exchange waits. Exchanges are ended in the reverse of this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Culprit {
+    /// The application, or another sidecar that may be the slow one. No newcomer ends such an exchange.
+    Other,
+    /// A client whose connection has had a successful request.
+    Regular,
+    /// Any other client.
+    Newcomer,
+}
+
 #[derive(Default)]
 struct State {
     /// Number of exchanges in progress.
@@ -48,6 +59,8 @@ struct State {
     preface: Option<usize>,
     /// Whether another node has sent a request. Its connection carries the exchanges of many clients.
     is_peer: bool,
+    /// The party behind a wait for the client, if another sidecar has forwarded the current request.
+    forwarded_for: Option<Culprit>,
     /// Whether the current request may have had an effect, or a response.
     is_sent: bool,
     /// Whether the current request may pause for any time.
@@ -115,7 +128,7 @@ impl Account {
         let has_succeeded = {
             let state = &mut *lock(&self.state);
             state.exchanges += 1;
-            (state.head, state.is_sent, state.may_be_quiet) = (None, false, false);
+            (state.head, state.forwarded_for, state.is_sent, state.may_be_quiet) = (None, None, false, false);
             state.successes > 0
         };
         let account = match stream {
@@ -202,19 +215,25 @@ impl Account {
         since.filter(|_| state.ended.is_none()).map(|since| since.elapsed())
     }
 
-    /// A new connection gets no allowance for this process's delay, so that a crowd is ended as early as possible.
+    /// Returns the party behind a wait for the client.
+    fn client(&self) -> Culprit {
+        let forwarded_for = lock(&self.state).forwarded_for;
+        let is_new = || lock(&self.connection().state).successes == 0;
+        forwarded_for.unwrap_or_else(|| if is_new() { Culprit::Newcomer } else { Culprit::Regular })
+    }
+
+    /// A newcomer gets no allowance for this process's delay, so that a crowd is ended as early as possible.
     fn stall_time(&self) -> Duration {
-        let is_new = lock(&self.connection().state).successes == 0;
-        if is_new { STALL } else { self.budget.stall_time() }
+        if self.client() == Culprit::Newcomer { STALL } else { self.budget.stall_time() }
     }
 
-    /// Like [`Account::waits_for`], if the client has stalled.
-    pub fn stalled_for(&self) -> Option<Duration> {
-        self.waits_for().filter(|time| *time >= self.stall_time())
+    /// Like [`Account::waits_for`], if the client has stalled. Also returns who may have caused that.
+    pub fn stalled_for(&self) -> Option<(Culprit, Duration)> {
+        self.waits_for().filter(|time| *time >= self.stall_time()).map(|time| (self.client(), time))
     }
 
-    /// Returns the time for which this account has held memory without progress, if it may be ended for that.
-    pub(super) fn hoards_for(&self) -> Option<Duration> {
+    /// Returns for whom and how long this account has held memory without progress, if it may be ended for that.
+    pub(super) fn hoards_for(&self) -> Option<(Culprit, Duration)> {
         if self.bytes() == 0 || self.is_ending() {
             return None;
         }
@@ -226,14 +245,14 @@ impl Account {
         if is_ended {
             // h2 keeps the last chunk of a response until its connection closes. That is the last resort.
             let is_stuck = self.unread_since(Direction::ToClient).is_some();
-            return (is_stuck && !lock(&self.connection().state).is_peer).then_some(Duration::ZERO);
+            return (is_stuck && !lock(&self.connection().state).is_peer)
+                .then(|| (self.client(), Duration::ZERO));
         }
-        let others = [idle_since, self.unread_since(Direction::ToServer)].into_iter().flatten();
-        others
-            .map(|since| since.elapsed())
-            .chain(self.waits_for())
-            .max()
-            .filter(|time| *time >= self.stall_time())
+        let is_long =
+            |since: Option<Instant>| since.map(|it| it.elapsed()).filter(|it| *it >= self.stall_time());
+        let idle = is_long(idle_since).map(|time| (self.client(), time));
+        let unread = is_long(self.unread_since(Direction::ToServer)).map(|time| (Culprit::Other, time));
+        self.stalled_for().max(idle).max(unread)
     }
 
     /// Returns how far this account is beyond the time after which it may be ended for a new connection, in percent.
@@ -248,7 +267,9 @@ impl Account {
             let is_idle = self.connection.is_none() && state.exchanges == 0 && state.ended.is_none();
             is_idle.then(|| (state.idle_since.unwrap_or(self.opened_at).elapsed(), patience))
         };
-        let (time, patience) = idle.or_else(|| Some((self.waits_for()?, self.stall_time())))?;
+        let stalled =
+            || Some((self.waits_for().filter(|_| self.client() != Culprit::Other)?, self.stall_time()));
+        let (time, patience) = idle.or_else(stalled)?;
         (time.as_millis() * 100 / patience.as_millis()).checked_sub(100)
     }
 
@@ -335,8 +356,10 @@ impl Exchange {
         (state.is_sent, state.may_be_quiet) = (true, may_be_quiet);
     }
 
-    /// Records that the client is another node.
-    pub fn record_peer(&self) {
+    /// Records that the client is another sidecar, and whether that one's client is a newcomer.
+    pub fn record_peer(&self, is_newcomer: bool) {
+        lock(&self.account.state).forwarded_for =
+            Some(if is_newcomer { Culprit::Newcomer } else { Culprit::Other });
         lock(&self.account.connection().state).is_peer = true;
     }
 
@@ -354,9 +377,7 @@ impl Exchange {
     pub fn require(&self, bytes: usize, priority: Priority) -> Option<Required> {
         let budget = &self.account.budget;
         let reserved = (priority == Priority::Regular).then(|| budget.reserve(bytes)).flatten();
-        let mut charge = (reserved.is_some() || budget.make_room(bytes, priority)).then(|| self.charge())?;
-        charge.set(bytes);
-        Some(Required { _charge: charge, _reserved: reserved })
+        (reserved.is_some() || budget.make_room(bytes, priority)).then(|| self.required(bytes, reserved))
     }
 
     /// Waits for bytes of the reserve, after [`Exchange::require`] has failed for [`Priority::Regular`].
@@ -364,11 +385,15 @@ impl Exchange {
         let acquired = Arc::clone(&self.account.budget.reserve).acquire_many_owned(bytes.try_into().ok()?);
         // By then, the clients that have filled the budget have stalled, and can be ended.
         let Ok(reserved) = timeout(STALL, acquired).await else {
-            return self.require(bytes, Priority::Regular);
+            return self.account.budget.make_last_room(bytes).then(|| self.required(bytes, None));
         };
+        Some(self.required(bytes, reserved.ok()))
+    }
+
+    fn required(&self, bytes: usize, reserved: Option<OwnedSemaphorePermit>) -> Required {
         let mut charge = self.charge();
         charge.set(bytes);
-        Some(Required { _charge: charge, _reserved: reserved.ok() })
+        Required { _charge: charge, _reserved: reserved }
     }
 }
 

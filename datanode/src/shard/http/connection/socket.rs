@@ -5,8 +5,8 @@ use std::io::{self, ErrorKind, IoSlice};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd as _};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -51,6 +51,30 @@ impl HangUp {
     }
 }
 
+/// The number of concurrent streams that an application allows on one HTTP/2 connection. Each response has it as an
+/// extension. hyper's pool hides the number, and lets further calls wait.
+#[derive(Clone, Default)]
+pub struct StreamLimit(Arc<OnceLock<Option<u32>>>);
+
+impl StreamLimit {
+    /// Returns the limit, or `None` if the connection did not begin with a whole `SETTINGS` frame.
+    #[cfg(any(test, feature = "internal"))]
+    pub fn get(&self) -> Option<u32> {
+        self.0.get().copied().flatten()
+    }
+
+    /// Reads `SETTINGS_MAX_CONCURRENT_STREAMS` from the first bytes of a server (RFC 9113, sections 3.4 and 6.5).
+    fn parse(bytes: &[u8]) -> Option<u32> {
+        let [0, high, low, 4, 0, 0, 0, 0, 0, rest @ ..] = bytes else { return None };
+        let (settings, _) = rest.get(..u16::from_be_bytes([*high, *low]).into())?.as_chunks();
+        let limit = settings.iter().rev().find_map(|setting| match setting {
+            [0, 3, a, b, c, d] => Some(u32::from_be_bytes([*a, *b, *c, *d])),
+            _ => None,
+        });
+        limit.or(Some(u32::MAX))
+    }
+}
+
 /// A connection to a server. It stays readable after the server has closed it, because a server may respond
 /// without reading the request, and hyper stops at the first failed write.
 pub struct Outgoing {
@@ -58,7 +82,7 @@ pub struct Outgoing {
     /// Set for another node.
     watchdog: Option<Watchdog>,
     /// Set for the application.
-    hang_up: Option<HangUp>,
+    app: Option<(HangUp, StreamLimit)>,
     /// The error of a write after the server had closed the connection. Later writes are discarded.
     closed: Option<ErrorKind>,
 }
@@ -67,7 +91,7 @@ impl Outgoing {
     pub fn to_app(stream: TcpStream) -> Outgoing {
         // Setting the option fails only on a connection that is already closed.
         let _ = stream.set_nodelay(true);
-        Outgoing { stream: Box::new(stream), watchdog: None, hang_up: Some(HangUp::default()), closed: None }
+        Outgoing { stream: Box::new(stream), watchdog: None, app: Some(Default::default()), closed: None }
     }
 
     /// Wraps a connection to another node. `tcp` returns its socket.
@@ -75,7 +99,7 @@ impl Outgoing {
         let tcp = tcp(&stream);
         Silence::PEER.apply(tcp);
         let watchdog = Some(Watchdog::new(tcp.as_raw_fd(), Silence::PEER));
-        Outgoing { stream: Box::new(stream), watchdog, hang_up: None, closed: None }
+        Outgoing { stream: Box::new(stream), watchdog, app: None, closed: None }
     }
 
     /// Runs a write or a flush. Returns `discarded` once the server has closed the connection.
@@ -106,7 +130,9 @@ impl Outgoing {
 
 impl Connection for Outgoing {
     fn connected(&self) -> Connected {
-        self.hang_up.clone().map_or_else(Connected::new, |hang_up| Connected::new().extra(hang_up))
+        self.app
+            .clone()
+            .map_or_else(Connected::new, |(hang_up, limit)| Connected::new().extra(hang_up).extra(limit))
     }
 }
 
@@ -120,11 +146,14 @@ impl AsyncRead for Outgoing {
         let mut polled = poll_read_little(&mut this.stream, cx, buffer);
         if let Some(watchdog) = &mut this.watchdog {
             polled = watchdog.watch(cx, polled);
-        } else if polled.is_pending() && this.hang_up.as_ref().is_some_and(|it| it.take_request(cx)) {
+        } else if polled.is_pending() && this.app.as_ref().is_some_and(|(it, _)| it.take_request(cx)) {
             // The shutdown of a TCP socket does not wait, and fails only if the connection has ended.
             let _ = Pin::new(&mut this.stream).poll_shutdown(cx);
         }
         ready!(polled)?;
+        if let Some((_, limit)) = &this.app {
+            limit.0.get_or_init(|| StreamLimit::parse(&buffer.filled()[before..]));
+        }
         // The kernel reports a reset only once. Without it, a body that ends with its connection would seem complete.
         let was_reset = buffer.filled().len() == before && this.closed == Some(ErrorKind::ConnectionReset);
         Poll::Ready(if was_reset { Err(ErrorKind::ConnectionReset.into()) } else { Ok(()) })
@@ -344,6 +373,22 @@ mod tests {
         let socket = SockRef::from(socket);
         let probes = socket.tcp_keepalive_interval().ok()? * socket.tcp_keepalive_retries().ok()?;
         socket.keepalive().ok()?.then_some(socket.tcp_keepalive_time().ok()? + probes)
+    }
+
+    #[tokio::test]
+    async fn the_stream_limit_is_read_from_the_first_frame() {
+        for (first, expected) in [
+            (&b"\0\0\x0c\x04\0\0\0\0\0\0\x04\0\0\xff\xff\0\x03\0\0\0\xfa\0\0"[..], Some(250)),
+            (b"\0\0\0\x04\0\0\0\0\0", Some(u32::MAX)),
+            (b"\0\0\x06\x04\0\0\0\0\0\0\x03", None),
+            (b"HTTP/1.1 200 OK\r\n", None),
+        ] {
+            let (client, mut server) = connection().await;
+            let mut client = Outgoing::to_app(client);
+            server.write_all(first).await.unwrap();
+            client.read_exact(&mut vec![0; first.len()]).await.unwrap();
+            assert_eq!(client.app.unwrap().1.get(), expected, "{first:?}");
+        }
     }
 
     #[tokio::test]
