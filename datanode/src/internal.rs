@@ -3,13 +3,15 @@
 
 use std::time::Duration;
 
+use metasrv_proto::admin::KeyRules;
+
 pub use crate::lease::key_samples::Sampling;
 pub use crate::mutex::lock;
 use crate::shard::Error;
 pub use crate::shard::error::{RETRY, has_outcome, record_outcome};
 pub use crate::shard::forward::Forwarder;
 pub use crate::shard::http::client::{CallError, Client};
-pub use crate::shard::http::connection::socket::HangUp;
+pub use crate::shard::http::connection::socket::{HangUp, StreamLimit};
 pub use crate::shard::http::connection::{
     Allowance, Callers, STREAM_WINDOW, check_head, head_bytes, is_harmless_head,
 };
@@ -40,6 +42,11 @@ pub mod headers {
 /// Bodies and upgraded connections that end when their key's owner changes.
 pub mod stream {
     pub use crate::shard::http::stream::*;
+}
+
+/// Sets the key rules and the remembered regions that a sidecar's heartbeats report.
+pub fn describe_sidecar(keeper: &RegionAliveKeeper, rules: KeyRules, remembered_region_ids: Vec<u64>) {
+    keeper.health.describe_sidecar(rules, remembered_region_ids);
 }
 
 /// Enables lookups by key. Call it before any region is opened.

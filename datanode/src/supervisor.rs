@@ -194,6 +194,7 @@ pub fn exit_certificate(
 pub struct StopSignals {
     terminate: Signals,
     interrupt: Signals,
+    quit: Signals,
     /// `None` if the process was started with SIGHUP ignored, as by `nohup`.
     hangup: Option<Signals>,
     is_stopping: bool,
@@ -205,18 +206,21 @@ impl StopSignals {
         Ok(StopSignals {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
+            quit: signal(SignalKind::quit())?,
             hangup: (!is_hangup_ignored()).then(|| signal(SignalKind::hangup())).transpose()?,
             is_stopping: false,
         })
     }
 
-    /// Waits for a signal. SIGHUP counts as SIGTERM, but never as a second signal, because a closing terminal sends two.
+    /// Waits for a signal. SIGQUIT counts as SIGTERM, because some base images stop their containers with it. So does
+    /// SIGHUP, but never as a second signal, because a closing terminal sends two.
     pub async fn recv(&mut self) -> Signal {
         let hangup =
             OptionFuture::from(self.hangup.as_mut().filter(|_| !self.is_stopping).map(Signals::recv));
         let signal = tokio::select! {
             _ = self.terminate.recv() => Signal::TERM,
             _ = self.interrupt.recv() => Signal::INT,
+            _ = self.quit.recv() => Signal::TERM,
             Some(_) = hangup => Signal::TERM,
         };
         self.is_stopping = true;

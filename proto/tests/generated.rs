@@ -31,7 +31,8 @@ const FILES: [&str; 16] = [
 
 /// Fields that are boxed because many or all steady-state heartbeats omit them. Inline, they would make every request
 /// 800 bytes to move, of which about 100 are used.
-const BOXED_FIELDS: [&str; 10] = [
+const BOXED_FIELDS: [&str; 11] = [
+    ".greptime.v1.meta.HeartbeatResponse.keyspace_rules",
     ".greptime.v1.meta.HeartbeatRequest.stamp",
     ".greptime.v1.meta.HeartbeatRequest.lease_report",
     ".greptime.v1.meta.HeartbeatResponse.stamp",

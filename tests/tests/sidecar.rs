@@ -4,6 +4,7 @@
 //! rule. `applications` runs the servers in `tests/applications/`, whose dependencies `make applications` installs.
 //! `transparency` generates exchanges, and compares them with and without sidecars. `crowds` tries to exhaust them.
 //! `supervision` tests the sidecar as a parent process, and `addresses` what the application learns of its client.
+//! `watchdog` generates faults of the sidecar, and `ownership` tests returning keys and sidecars with different routes.
 
 mod addresses;
 mod applications;
@@ -11,11 +12,14 @@ mod cluster;
 mod crowds;
 mod guarantees;
 mod healing;
+mod http2;
 mod mistakes;
+mod ownership;
 mod rollbacks;
 mod streams;
 mod supervision;
 mod transparency;
+mod watchdog;
 
 use std::time::Duration;
 
@@ -69,7 +73,8 @@ impl Site {
     async fn shows(&self, line: &str, text: &str) {
         eventually(LONG, &format!("`{line}` shows {text:?}"), async || {
             let run = metactl::on(&self.cluster, line).await;
-            if run.data.contains(text) { Ok(()) } else { Err(run.data) }
+            let shown = (run.data + &run.said).split_whitespace().collect::<Vec<_>>().join(" ");
+            if shown.contains(text) { Ok(()) } else { Err(shown) }
         })
         .await;
     }

@@ -231,6 +231,13 @@ const SIDECAR_ONLY: &[Setting] = &[
     setting("work", "", None, "Call POST /metasrv/v1/work again and again for each region"),
     setting("no-hooks", "", None, "Call neither the hook open nor the hook close"),
     setting(
+        "stateless",
+        "",
+        None,
+        "The application keeps no state for a key between calls. Otherwise it is restarted before it gets keys back \
+         for which it has not handled the hook close",
+    ),
+    setting(
         "while-owner",
         "",
         None,

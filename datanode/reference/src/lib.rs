@@ -151,6 +151,9 @@ enum Command {
     /// Run the worker process of `run --supervised`
     #[command(name = worker::WORKER_COMMAND, hide = true)]
     Worker(Box<WorkerOptions>),
+    /// Run the watchdog of `sidecar`
+    #[command(name = sidecar::WATCHDOG_COMMAND, hide = true)]
+    Watchdog(sidecar::WatchdogOptions),
     /// Run the application of `sidecar`
     #[command(name = sidecar::LAUNCH_COMMAND, hide = true)]
     Launch(sidecar::LaunchOptions),
@@ -203,6 +206,7 @@ pub fn main() -> ExitCode {
         #[cfg(not(feature = "object"))]
         Command::Storage { .. } => return report_failure(EXIT_USAGE, bucket::NOT_BUILT),
         Command::Sidecar(options) => return run_sidecar(*options),
+        Command::Watchdog(options) => return run_command(options.run()),
         Command::Launch(options) => {
             let CommandFailure { code, why } = options.exec();
             return report_failure(code, &why);
@@ -256,7 +260,7 @@ fn report_usage(problems: &[String]) -> ExitCode {
 }
 
 fn run_sidecar(options: sidecar::SidecarOptions) -> ExitCode {
-    // The kernel kills the application when the thread that started it exits, so everything runs on this one.
+    // With one thread, no child is reaped during a search for the application's processes.
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return report_failure(EXIT_FAILURE, &runtime_failure(error).why),

@@ -1,7 +1,8 @@
-//! `datanode sidecar`: reads its settings, binds its ports, and starts the application through [`LAUNCH_COMMAND`].
+//! `datanode sidecar`: reads its settings, binds its ports, and starts the application through [`WATCHDOG_COMMAND`]
+//! and [`LAUNCH_COMMAND`].
 
 use std::ffi::OsString;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::Command;
@@ -10,7 +11,7 @@ use std::time::{Duration, SystemTime};
 use clap::Args;
 use datanode::shard::http::Listener;
 use datanode::{NodeInfo, end_with_parent};
-use datanode_sidecar::{Config, KeySource, Ports, RoutePattern, Rule, parse_ping_path};
+use datanode_sidecar::{Config, KeySource, Ports, RoutePattern, Rule, parse_ping_path, run_watchdog};
 use futures_util::FutureExt as _;
 use metasrv_client::{MetaClient, MetaClientConfig, Role, parse_address};
 use metasrv_core::{automatic_id, keyspace};
@@ -23,6 +24,9 @@ use crate::flags::{LOCAL_REPLICA, METASRV_PORT, Reader, SidecarFlags};
 use crate::logging::{self, LogFormat};
 use crate::tls::DatanodeTls;
 use crate::{options, port};
+
+/// Name of the hidden subcommand that is the application's parent.
+pub const WATCHDOG_COMMAND: &str = "watchdog";
 
 /// Name of the hidden subcommand that turns into the application.
 pub const LAUNCH_COMMAND: &str = "launch";
@@ -60,24 +64,51 @@ pub struct SidecarOptions {
     command: Vec<OsString>,
 }
 
+/// Returns the command for a hidden subcommand of this program, even if an upgrade has replaced its file.
+fn own_command(subcommand: &str) -> Command {
+    let mut command = Command::new("/proc/self/exe");
+    // Another name keeps `pkill -f datanode` from killing a sidecar together with its watchdog.
+    command.arg0("sidecar-child").arg(subcommand);
+    command
+}
+
+/// The arguments of [`WATCHDOG_COMMAND`].
+#[derive(Args)]
+pub struct WatchdogOptions {
+    #[arg(last = true, required = true)]
+    command: Vec<OsString>,
+}
+
+impl WatchdogOptions {
+    /// Runs the application, until none of its processes is left.
+    ///
+    /// # Errors
+    /// The application cannot be started.
+    pub async fn run(self) -> Result<(), CommandFailure> {
+        let mut launcher = own_command(LAUNCH_COMMAND);
+        launcher.arg(format!("--parent={}", std::process::id())).arg("--").args(self.command);
+        run_watchdog(launcher).await.map_err(|error| format!("cannot start the application: {error}").into())
+    }
+}
+
 /// The arguments of [`LAUNCH_COMMAND`].
 #[derive(Args)]
 pub struct LaunchOptions {
-    /// The sidecar's process id
+    /// The watchdog's process id
     #[arg(long, value_name = "PID")]
-    parent: Option<u32>,
+    parent: u32,
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
 }
 
 impl LaunchOptions {
-    /// Replaces this process with the application, which the kernel kills when the sidecar exits. Returns only after a
+    /// Replaces this process with the application, which the kernel kills if the watchdog dies. Returns only after a
     /// failure.
     pub fn exec(&self) -> CommandFailure {
-        if let Some(Err(error)) = self.parent.map(end_with_parent) {
+        if let Err(error) = end_with_parent(self.parent) {
             return error.to_string().into();
         }
-        // A terminal must not stop the application, nor send it Ctrl-C before its regions have left.
+        // A signal to the application's group must not reach the watchdog.
         let _ = rustix::process::setsid();
         // The application would inherit this program's setting.
         let _ = rustix::thread::disable_transparent_huge_pages(false);
@@ -193,6 +224,12 @@ fn check_mode(config: &mut Config) -> Result<(), &'static str> {
     if config.has_work && !config.has_hooks {
         return Err("--work calls a hook, so it excludes --no-hooks and --while-owner");
     }
+    let flags = config.key_rules().flags;
+    if flags.len() > keyspace::MAX_SIDECAR_ENTRIES
+        || flags.iter().any(|it| it.len() > keyspace::MAX_KEY_RULE_BYTES)
+    {
+        return Err("--route and --key are limited to 1,024 flags, each of 1,024 bytes with its name");
+    }
     if !config.has_work && !config.routes_requests() && !config.runs_while_owner {
         return Err(
             "the sidecar has nothing to do. Pass --work, or --route '/PATH/{key}', or --key, or --while-owner",
@@ -205,6 +242,7 @@ fn check_mode(config: &mut Config) -> Result<(), &'static str> {
 fn read_config(reader: &mut Reader, config: &mut Config) {
     config.has_work = reader.get("work", value::boolean).unwrap_or_default();
     config.has_hooks = !reader.get("no-hooks", value::boolean).unwrap_or_default();
+    config.is_stateless = reader.get("stateless", value::boolean).unwrap_or_default();
     config.has_http2 = reader.get("app-http2", value::boolean).unwrap_or_default();
     config.runs_while_owner = reader.get("while-owner", value::boolean).unwrap_or_default();
     config.allows_overlap = reader.get("allow-overlap", value::boolean).unwrap_or_default();
@@ -272,11 +310,9 @@ pub async fn run(settings: Settings) -> Result<(u8, Option<String>), CommandFail
         Some(addr) => Some(port::listen(addr, "--http-addr").await?),
         None => None,
     };
-    // Run the current executable, even if an upgrade has replaced its file.
-    let mut launcher = Command::new("/proc/self/exe");
-    let parent = config.has(Rule::AppEndsWithSidecar).then(|| format!("--parent={}", std::process::id()));
-    launcher.arg0("datanode").arg(LAUNCH_COMMAND).args(parent).arg("--").args(command);
-    let exit = datanode_sidecar::run(config, launcher, Ports { advertised, public, status }).await;
+    let mut watchdog = own_command(WATCHDOG_COMMAND);
+    watchdog.arg("--").args(command);
+    let exit = datanode_sidecar::run(config, watchdog, Ports { advertised, public, status }).await;
     Ok((exit.code, exit.why))
 }
 
@@ -285,22 +321,40 @@ async fn reachable_addr(bound: SocketAddr, replicas: &[String]) -> Result<Socket
     if !bound.ip().is_unspecified() {
         return Ok(bound);
     }
+    if let Some(source) = route_from(bound.ip(), replicas).await {
+        return Ok(SocketAddr::new(source.to_canonical(), bound.port()));
+    }
+    let (addresses, needs_ipv6) = (
+        replicas.join(","),
+        bound.is_ipv4() && route_from(Ipv6Addr::UNSPECIFIED.into(), replicas).await.is_some(),
+    );
+    let why = match needs_ipv6 {
+        true => format!(
+            "--addr {bound} is only for IPv4, but this machine reaches metasrv at {addresses} only over IPv6. Pass --addr \
+             '[::]:{}'",
+            bound.port()
+        ),
+        false => {
+            format!("cannot find a route to metasrv at {addresses}. Check --metasrv, or set --advertise-addr")
+        }
+    };
+    Err(CommandFailure { code: EXIT_FAILURE, why })
+}
+
+/// Returns the address from which a socket on `wildcard` reaches a replica.
+async fn route_from(wildcard: IpAddr, replicas: &[String]) -> Option<IpAddr> {
     for replica in replicas {
         // Connecting a UDP socket only selects a route, and sends nothing.
         let source = async {
-            let socket = UdpSocket::bind((bound.ip(), 0)).await?;
+            let socket = UdpSocket::bind((wildcard, 0)).await?;
             socket.connect(replica.rsplit('@').next().unwrap_or(replica)).await?;
             socket.local_addr()
         };
         if let Ok(source) = source.await {
-            return Ok(SocketAddr::new(source.ip().to_canonical(), bound.port()));
+            return Some(source.ip());
         }
     }
-    let why = format!(
-        "cannot find a route to metasrv at {}. Check --metasrv, or set --advertise-addr",
-        replicas.join(",")
-    );
-    Err(CommandFailure { code: EXIT_FAILURE, why })
+    None
 }
 
 /// Returns the address to advertise with TLS. The certificate of a keyspace's sidecars cannot name their IP addresses,

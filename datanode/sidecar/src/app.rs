@@ -14,10 +14,12 @@ use axum::response::Response;
 use datanode::internal::body::MAX_BUFFERED_BYTES;
 use datanode::internal::{Allowance, CallError, Client, HangUp, is_harmless_head, lock};
 use futures_util::StreamExt as _;
+use http_body_util::BodyExt as _;
 use hyper_util::client::legacy::connect::{Connected, capture_connection};
 use ring::rand::{SystemRandom, generate};
 use tokio::time::Instant;
 
+use crate::connections::Connections;
 use crate::hooks::hex;
 use crate::liveness::Liveness;
 
@@ -47,8 +49,10 @@ pub(crate) struct App {
     /// The secret that marks the sidecar's own calls. A client could smuggle a fixed mark in a body that its server ignores.
     pub hook_token: String,
     authority: Authority,
-    /// The client for clients' requests.
+    /// The client for clients' requests in HTTP/1.
     pooled: Client,
+    /// The clients for those in HTTP/2.
+    shared: Connections,
     /// Opens a connection for each call, so that no other call can break it.
     unpooled: Client,
     /// Like `unpooled`, and always speaks HTTP/1.1.
@@ -76,7 +80,8 @@ impl App {
             is_http2,
             liveness: Arc::default(),
             authority: addr.to_string().parse().map_err(|error| format!("{addr}: {error}"))?,
-            pooled: Client::for_app(addr, is_http2, allowance),
+            pooled: Client::for_app(addr, false, allowance),
+            shared: Connections::new(addr, allowance),
             unpooled: Client::for_app(addr, is_http2, Allowance { idle: 0, ..allowance }),
             upgrades: Client::for_app(addr, false, Allowance { idle: 0, ..allowance }),
             hooks: Client::for_app(addr, is_http2, Allowance { idle: 0, ..Allowance::ANY }),
@@ -102,10 +107,12 @@ impl App {
             ),
             false => !is_upgrade && lock(&self.distrusted_until).is_none_or(|until| until <= Instant::now()),
         };
-        let client = match (is_upgrade, is_pooled) {
-            (true, _) => &self.upgrades,
-            (_, true) => &self.pooled,
-            _ => &self.unpooled,
+        let shared = (is_http2 && is_pooled).then(|| self.shared.take());
+        let client = match &shared {
+            Some(shared) => shared,
+            None if is_upgrade => &self.upgrades,
+            None if is_pooled => &self.pooled,
+            None => &self.unpooled,
         };
         let host = is_http2.then(|| request.headers_mut().remove(HOST)?.as_bytes().try_into().ok()).flatten();
         // A large body also breaks if its client leaves, or if the application refuses it.
@@ -135,7 +142,16 @@ impl App {
             }
             _ => {}
         }
-        response.map(Sent::Response)
+        Ok(Sent::Response(match shared.clone() {
+            // The call counts against its connection until the body is dropped.
+            Some(shared) => response?.map(|body| {
+                Body::new(body.map_err(move |error| {
+                    let _held = &shared;
+                    error
+                }))
+            }),
+            None => response?,
+        }))
     }
 
     async fn send_with(
@@ -151,6 +167,9 @@ impl App {
             Uri::from_parts(target).map_err(|error| CallError::NotSent(error.to_string()))?;
         let response = client.send(request).await?;
         self.liveness.record_progress();
+        if self.is_http2 {
+            self.shared.learn(&response);
+        }
         Ok(response)
     }
 

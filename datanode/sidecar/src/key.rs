@@ -1,6 +1,7 @@
 //! Finds a request's key outside its path: in a header, a query parameter, a cookie or the host.
 
 use std::borrow::Cow;
+use std::fmt;
 
 use axum::http::header::{AUTHORIZATION, COOKIE, HOST, PROXY_AUTHORIZATION};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
@@ -107,6 +108,17 @@ impl KeySource {
             }
             Source::Host => only(lines(&HOST).map(host_name), "host")?.map(Key::public),
         })
+    }
+}
+
+impl fmt::Display for KeySource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.0 {
+            Source::Header(name) => write!(f, "header:{name}"),
+            Source::Query(name) => write!(f, "query:{name}"),
+            Source::Cookie(name) => write!(f, "cookie:{name}"),
+            Source::Host => f.write_str("host"),
+        }
     }
 }
 

@@ -1,25 +1,31 @@
 //! The implementation of `datanode sidecar`: a datanode that runs an application as its child, and calls it over HTTP.
 //! The user's guide is `docs/build/sidecar.md`. This API is internal, and may change with any commit.
 //!
-//! Two rules make the sidecar safe:
+//! Four rules make the sidecar safe:
 //!
 //! 1. The application acts only inside a call, and each call holds a [`WriteGuard`](datanode::WriteGuard). A stream
 //!    holds none, but ends with its epoch.
 //! 2. The two processes end together. If the end of a hook's call is unknown, its guard is never released: the sidecar
 //!    kills the application, reports the exit, and exits.
+//! 3. A watchdog knows the deadline of each call, and kills the application if the sidecar is paused, hangs or dies.
+//! 4. An application that may remember keys is restarted before they return from another owner.
 
 mod address;
 mod admission;
 mod app;
 mod child;
+mod connections;
+mod deadlines;
 mod descriptors;
 mod head;
 mod hooks;
 mod key;
+mod key_rules;
 mod keyspace;
 mod life;
 mod liveness;
 mod local;
+mod memory;
 mod outcome;
 mod owner;
 mod path;
@@ -28,9 +34,11 @@ mod proxy;
 mod refusal;
 mod region;
 mod regions;
+mod restart;
 mod slots;
 mod status;
 mod upload;
+mod watchdog;
 mod work;
 
 use std::time::Duration;
@@ -42,6 +50,7 @@ pub use key::KeySource;
 pub use life::{Exit, Ports, run};
 pub use liveness::parse_ping_path;
 pub use path::RoutePattern;
+pub use watchdog::run_watchdog;
 
 /// The settings of a sidecar.
 #[non_exhaustive]
@@ -60,6 +69,8 @@ pub struct Config {
     pub has_work: bool,
     /// Whether to call the hooks `open` and `close`.
     pub has_hooks: bool,
+    /// Whether the application keeps nothing of a key between calls and streams.
+    pub is_stateless: bool,
     /// Whether the application speaks HTTP/2 instead of HTTP/1.
     pub has_http2: bool,
     /// Whether the application runs only while the sidecar owns a region.
@@ -101,6 +112,7 @@ impl Config {
             app_port: None,
             has_work: false,
             has_hooks: true,
+            is_stateless: false,
             has_http2: false,
             runs_while_owner: false,
             keys: Vec::new(),
@@ -121,6 +133,11 @@ impl Config {
     /// Returns whether any request can have a key.
     pub fn routes_requests(&self) -> bool {
         !self.routes.is_empty() || !self.keys.is_empty()
+    }
+
+    /// Returns whether the application must be restarted before keys return that it has not closed.
+    fn may_remember(&self) -> bool {
+        !self.is_stateless && !self.runs_while_owner && self.has(Rule::OutdatedAppRestarts)
     }
 
     /// Returns whether a planned stop ends the application before its region stops.
@@ -146,7 +163,7 @@ pub enum Rule {
     ExitIsCertified,
     /// An application that stops responding is killed.
     HungAppIsKilled,
-    /// The kernel kills the application when the sidecar exits.
+    /// The watchdog kills the application when the sidecar exits.
     AppEndsWithSidecar,
     /// Each work call needs a valid lease.
     WorkNeedsLease,
@@ -180,10 +197,16 @@ pub enum Rule {
     StalledClientsEndFirst,
     /// In a planned stop with `--while-owner`, the application ends while its lease is still renewed.
     ProgramStopsFirst,
+    /// The watchdog kills a singleton or a worker before its lease ends, if the sidecar does not run.
+    WatchdogKeepsDeadlines,
+    /// An application that has not handled `close` is restarted before the keys return from another owner.
+    OutdatedAppRestarts,
+    /// A sidecar refuses a request to which the keyspace's other sidecars give another key.
+    SidecarsAgreeOnKeys,
 }
 
 impl Rule {
-    const ALL: [Rule; 21] = [
+    const ALL: [Rule; 24] = [
         Rule::HandOverWaitsForWork,
         Rule::LateWorkKills,
         Rule::ExitIsCertified,
@@ -205,6 +228,9 @@ impl Rule {
         Rule::CancelledCallHoldsGuard,
         Rule::StalledClientsEndFirst,
         Rule::ProgramStopsFirst,
+        Rule::WatchdogKeepsDeadlines,
+        Rule::OutdatedAppRestarts,
+        Rule::SidecarsAgreeOnKeys,
     ];
 
     /// Returns the rule whose variant has this name.

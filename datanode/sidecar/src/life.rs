@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use datanode::internal::budget::Room;
 use datanode::internal::{
-    Callers, FINAL_CERTIFY_TIMEOUT, Forwarder, Relay, StopSignals, exit_certificate, index_ranges,
-    serve_port, shutdown_with,
+    Callers, FINAL_CERTIFY_TIMEOUT, Forwarder, Relay, StopSignals, describe_sidecar, exit_certificate,
+    index_ranges, serve_port, shutdown_with,
 };
 use datanode::shard::KeyspaceKind;
 use datanode::shard::http::Listener;
@@ -82,10 +82,9 @@ pub struct Ports {
     pub status: Option<TcpListener>,
 }
 
-/// Runs a sidecar until its application exits, or until SIGTERM, SIGINT or SIGHUP.
+/// Runs a sidecar until its application exits, or until SIGTERM, SIGINT, SIGQUIT or SIGHUP.
 ///
-/// `command` must call `setsid` and [`end_with_parent`](datanode::end_with_parent) before it runs the application. Use a
-/// single-threaded runtime, in a process without other children.
+/// `command` must call [`run_watchdog`](crate::run_watchdog). Use a single-threaded runtime.
 pub async fn run(config: Config, command: Command, ports: Ports) -> Exit {
     let mut signals = match StopSignals::install() {
         Ok(signals) => signals,
@@ -152,7 +151,7 @@ impl Sidecar {
         let app = App::new(app_addr, config.has_http2, descriptors.allowance())?;
         command.env("PORT", app_addr.port().to_string()).env("METASRV_SIDECAR", format!("http://{own_addr}"));
         command.env("METASRV_HOOK_TOKEN", &app.hook_token);
-        let child = Child::new(command).map(Arc::new).and_then(|child| child.pass_signals().map(|()| child));
+        let child = Child::new(command, config.has(Rule::AppEndsWithSidecar));
         let child = child.map_err(|error| format!("cannot supervise the application: {error}"))?;
         let host = Arc::new(Host::new(config, app, child));
         if !host.config.runs_while_owner {
@@ -170,6 +169,10 @@ impl Sidecar {
             .map_err(|it| it.to_string())?;
         index_ranges(heartbeats.keeper());
         host.keeper.get_or_init(|| Arc::downgrade(heartbeats.keeper()));
+        describe_sidecar(heartbeats.keeper(), config.key_rules(), Vec::new());
+        if config.has_work {
+            tokio::spawn(Arc::clone(&host).keep_idle_deadline());
+        }
 
         let find_kind = Box::new(|| std::future::ready(Some(KeyspaceKind::Hash)).boxed());
         let metrics = Arc::clone(&host.metrics);

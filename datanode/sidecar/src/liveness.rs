@@ -234,8 +234,8 @@ impl Host {
                 let Some(path) = checked.filter(|_| status.as_u16() >= 400) else { return Ok(()) };
                 (format!("{path} returns status {status} (--ping-path)"), true)
             }
-            (Err(CallError::Reset(_)), None) => return Ok(()),
-            (Err(CallError::Reset(why)), Some(path)) => {
+            (Err(CallError::Reset(..)), None) => return Ok(()),
+            (Err(CallError::Reset(why, _)), Some(path)) => {
                 (format!("{path} was reset: {why} (--ping-path)"), true)
             }
             (Err(CallError::NotSent(_)), _) => (
@@ -296,10 +296,21 @@ impl Host {
         }
     }
 
-    /// Resolves when the application has responded once, and then hangs.
+    /// Resolves when the application has responded since its latest start, and then hangs.
     pub async fn hangs(&self) {
-        // The sender is a field of `self`.
-        let _ = self.has_responded.subscribe().wait_for(|has_responded| *has_responded).await;
+        let mut has_responded = self.has_responded.subscribe();
+        loop {
+            // The sender is a field of `self`.
+            let _ = has_responded.wait_for(|it| *it).await;
+            tokio::select! {
+                biased;
+                _ = has_responded.wait_for(|it| !*it) => {}
+                () = self.stops_responding() => return,
+            }
+        }
+    }
+
+    async fn stops_responding(&self) {
         let Config { hang_timeout, call_timeout, has_work, may_compute, .. } = self.config;
         let (checks_health, ends_stalled_clients) =
             (self.config.ping_path.is_some(), self.config.has(Rule::StalledClientsEndFirst));

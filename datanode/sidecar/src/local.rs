@@ -161,6 +161,7 @@ impl Proxy {
                 owned.as_mut().map(|(_, it)| ((&*it.call.region, &it.lease), &mut it.guard)).unzip();
             let (is_upgrade, region) = (upgrade.is_some(), epoch.map(|(region, _)| region.id));
             let call = pin!(async {
+                let began = Instant::now();
                 let send = async {
                     match host.app.send(outgoing, is_upgrade, request.left()).await? {
                         Sent::Response(response) => self.hold(response, request, region).await,
@@ -169,7 +170,14 @@ impl Proxy {
                 };
                 tokio::select! {
                     biased;
-                    sent = send => sent.map_err(explain),
+                    sent = send => match sent {
+                        Err(CallError::Reset(why, code)) if stream::is_grpc(&request.parts.headers) => {
+                            let status = outcome::of_reset(code, why, &request.parts.headers, began.elapsed());
+                            let response = status.into_http::<Body>();
+                            Ok(Sent::Response(response.map(|body| Source::new(body, Version::HTTP_11))))
+                        }
+                        sent => sent.map_err(explain),
+                    },
                     () = request.upload.silence(limit), if !request.may_be_quiet => Err(late()),
                     () = interrupted(&request.upload, epoch) => Err(Error::Unknown(stream::ENDED.to_owned())),
                 }
@@ -340,10 +348,14 @@ impl Proxy {
         let Some((key, Owned { call, guard, lease })) =
             owned.filter(|_| self.host.config.has(Rule::StreamsEndWithEpoch))
         else {
-            let mut is_ending = self.host.is_ending.subscribe();
+            let (mut is_ending, mut has_responded) =
+                (self.host.is_ending.subscribe(), self.host.has_responded.subscribe());
             let ended = async move {
                 let _held = (busy, watch);
-                let _ = is_ending.wait_for(|is_ending| *is_ending).await;
+                tokio::select! {
+                    _ = is_ending.wait_for(|it| *it) => {}
+                    _ = has_responded.wait_for(|it| !*it) => {}
+                }
                 cut_upload.into_iter().for_each(|cut| cut());
             };
             return Ending { ended: ended.boxed(), gate };
@@ -377,7 +389,7 @@ fn kind_of(request: &Admitted) -> RequestKind {
 fn explain(error: CallError) -> Error {
     match error {
         CallError::NotSent(why) => Error::Retry(format!("cannot connect to the application: {why}")),
-        CallError::Broken(why) | CallError::Reset(why) => {
+        CallError::Broken(why) | CallError::Reset(why, _) => {
             Error::Unknown(format!("the application sent no complete response: {why}"))
         }
     }

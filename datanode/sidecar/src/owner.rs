@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use datanode::RegionLeaseHandle;
+use futures_util::future::OptionFuture;
 use tokio::time::timeout;
 
 use crate::Rule;
@@ -46,21 +47,19 @@ pub(crate) async fn run(host: Arc<Host>, region: Arc<Region>) {
     };
     let variables =
         [("METASRV_REGION", region.id.0.to_string()), ("METASRV_EPOCH", region.epoch.0.to_string())];
-    let mut end = End::Died;
-    if let Err(why) = host.start_app(&variables) {
-        tracing::error!("{why}");
-    } else if !host.config.has(Rule::ChildHoldsGuard) {
+    if !host.config.has(Rule::ChildHoldsGuard) {
         drop((guard, call));
-        host.child.exited().await;
-        host.end.send_replace(Some(end));
+        host.end.send_replace(Some(live(&host, &region, None, &variables).await));
         return;
-    } else {
-        let life = pin!(live(&host, &region, &lease));
-        match host.supervise(life, Some(&mut guard), host.kill_margin(), Duration::MAX).await {
-            Ok(how) => end = how,
-            Err(_) => host.child.kill(format!("the lease of region {} was about to expire", region.id)),
-        }
     }
+    // `supervise` sets the watchdog's deadline before the application starts.
+    let life = pin!(live(&host, &region, Some(&lease), &variables));
+    let end = host.supervise(life, Some(&mut guard), host.kill_margin(), Duration::MAX).await.unwrap_or_else(
+        |_| {
+            host.child.kill(format!("the lease of region {} was about to expire", region.id));
+            End::Died
+        },
+    );
     if host.child.kill_all().await.is_none() {
         // The region must wait for its lease.
         std::mem::forget((guard, call));
@@ -68,7 +67,17 @@ pub(crate) async fn run(host: Arc<Host>, region: Arc<Region>) {
     host.end.send_replace(Some(end));
 }
 
-async fn live(host: &Host, region: &Region, lease: &RegionLeaseHandle) -> End {
+/// Runs the application until it exits, or until the region stops under `lease`.
+async fn live(
+    host: &Host,
+    region: &Region,
+    lease: Option<&RegionLeaseHandle>,
+    variables: &[(&str, String)],
+) -> End {
+    if let Err(why) = host.start_app(variables) {
+        tracing::error!("{why}");
+        return End::Died;
+    }
     let responds = async {
         if !host.config.routes_requests() && host.config.ping_path.is_none() {
             // The program need not serve HTTP.
@@ -84,7 +93,7 @@ async fn live(host: &Host, region: &Region, lease: &RegionLeaseHandle) -> End {
     tokio::select! {
         biased;
         _ = host.child.exited() => return End::Died,
-        () = region.stopped(lease) => {}
+        Some(()) = OptionFuture::from(lease.map(|lease| region.stopped(lease))) => {}
         () = responds => {}
     }
     let _ = timeout(REQUEST_GRACE, region.drained(1)).await;

@@ -4,8 +4,9 @@
 //! would turn it into a hook, or give it a key that the sidecar has not seen.
 
 use std::borrow::Cow;
+use std::fmt;
 
-use percent_encoding::percent_decode_str;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 /// The first segment of all hooks.
 const RESERVED: &str = "metasrv";
@@ -15,6 +16,9 @@ const SEPARATORS: [char; 2] = ['/', '\\'];
 
 /// Number of times that a chain of proxies and frameworks is assumed to decode a path.
 const MAX_DECODINGS: usize = 3;
+
+/// The characters that a pattern's text escapes.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// A path prefix with one key, such as `/rooms/{key}`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -82,6 +86,17 @@ impl RoutePattern {
     }
 }
 
+/// Formats a pattern so that two which match the same paths have the same text.
+impl fmt::Display for RoutePattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|segment| match segment {
+            Segment::Literal(literal) => write!(f, "/{}", utf8_percent_encode(literal, ESCAPED)),
+            Segment::Any => f.write_str("/{any}"),
+            Segment::Key => f.write_str("/{key}"),
+        })
+    }
+}
+
 fn decode(text: &str) -> Cow<'_, str> {
     percent_decode_str(text).decode_utf8_lossy()
 }
@@ -95,16 +110,13 @@ fn lenient_segments(decoded: &str) -> impl Iterator<Item = &str> {
         .filter(|segment| !segment.is_empty())
 }
 
-/// Removes the parameter that a servlet container appends to a link for a client without cookies. Any other
-/// parameter is part of the key, as it is for most servers.
-fn without_session(segment: &str) -> Cow<'_, str> {
-    let Some((name, parameters)) = segment.split_once(';').filter(|(name, _)| !name.is_empty()) else {
-        return segment.into();
-    };
+/// Removes the parameter that a servlet container appends to a link for a client without cookies. Returns `None` if the
+/// segment has any other parameter, which some servers remove and others take for a part of the key.
+fn without_session(segment: &str) -> Option<&str> {
+    let Some((name, parameters)) = segment.split_once(';') else { return Some(segment) };
     let is_session =
         |it: &str| it.split_once('=').is_some_and(|(name, _)| name.eq_ignore_ascii_case("jsessionid"));
-    let kept = parameters.split(';').filter(|parameter| !is_session(parameter));
-    std::iter::once(name).chain(kept).collect::<Vec<_>>().join(";").into()
+    (!name.is_empty() && parameters.split(';').all(is_session)).then_some(name)
 }
 
 /// Returns whether the first segment is reserved at any step of resolving the dot segments.
@@ -166,8 +178,10 @@ fn classify_whole(routes: &[RoutePattern], path: &str) -> Target {
         if relative.split('/').take(at + 1).any(|segment| segment.contains('\\')) {
             return Target::Invalid("a backslash in or before the key must be written as %5C");
         }
-        let segment = without_session(relative.split('/').nth(at).unwrap_or_default());
-        return match percent_decode_str(&segment).decode_utf8() {
+        let Some(segment) = without_session(relative.split('/').nth(at).unwrap_or_default()) else {
+            return Target::Invalid("a semicolon in the key must be written as %3B");
+        };
+        return match percent_decode_str(segment).decode_utf8() {
             Ok(key) => Target::Owner(key.into_owned()),
             Err(_) => Target::Invalid("the key must be UTF-8"),
         };
@@ -195,7 +209,7 @@ mod tests {
             ("/rooms/a/", "a"),
             ("/%72ooms/a%2Fb/join", "a/b"),
             ("/rooms/a;jsessionid=0A1B/x", "a"),
-            ("/rooms/a;v=1;JSESSIONID=0A1B;", "a;v=1;"),
+            ("/rooms/a%3Bv=1;JSESSIONID=0A1B/x;y", "a;v=1"),
             ("/rooms/a%3Bjsessionid=0A1B", "a;jsessionid=0A1B"),
             ("/rooms/a+b%20c", "a+b c"),
             ("/rooms/%2541%zz", "%41%zz"),
@@ -256,6 +270,10 @@ mod tests {
             "/ROOMS/a",
             "/rooms%2Fa",
             "/rooms/%ff",
+            "/rooms/a;v=1",
+            "/rooms/a;",
+            "/rooms/a;jsessionid=0A1B;v=1/x",
+            "/rooms/;jsessionid=0A1B",
         ] {
             assert!(matches!(target(path), Target::Invalid(_)), "{path}");
         }

@@ -27,8 +27,7 @@ use tonic::Status;
 use crate::address::{append_client, is_from_sidecar};
 use crate::admission::{Admission, Claim, Claimant, EXCHANGE_BYTES, backlog};
 use crate::head::{check_request, normalize, remove_forged, remove_forged_trailers};
-use crate::key::{self, Key};
-use crate::path::{Target, classify};
+use crate::key::Key;
 use crate::refusal::Refusal;
 use crate::region::MAX_DEPTH;
 use crate::regions::Host;
@@ -173,7 +172,7 @@ impl Proxy {
             false => exchange.is_newcomer && port != Port::App,
         };
         if is_forwarded {
-            exchange.record_peer();
+            exchange.record_peer(is_newcomer);
         }
         let claimant = Claimant { exchange, is_newcomer, is_public: port == Port::Public, is_forwarded };
         let response = self.serve(request, port, claimant).await.unwrap_or_else(|refusal| {
@@ -187,22 +186,11 @@ impl Proxy {
         self.relay.close_if_stopping(response)
     }
 
-    fn find_key(&self, parts: &Parts) -> Result<Option<Key>, Refusal> {
-        let config = &self.host.config;
-        match classify(&config.routes, parts.uri.path()) {
-            Target::Owner(key) => Ok(Some(Key::public(key))),
-            Target::Hook if config.has(Rule::HooksAreHidden) => {
-                Err(Refusal::new(StatusCode::NOT_FOUND, "paths below /metasrv are reserved for the sidecar"))
-            }
-            Target::Local | Target::Hook => {
-                let is_singleton =
-                    config.runs_while_owner && self.host.has_one_region.load(Ordering::Relaxed);
-                let key = key::find(&config.keys, &parts.uri, &parts.headers)
-                    .map_err(|why| Refusal::new(StatusCode::BAD_REQUEST, why))?;
-                Ok(key.or_else(|| is_singleton.then(|| Key::public(SINGLETON_KEY.to_owned()))))
-            }
-            Target::Invalid(why) => Err(Refusal::new(StatusCode::BAD_REQUEST, why)),
-        }
+    fn find_key(&self, parts: &Parts, is_forwarded: bool) -> Result<Option<Key>, Refusal> {
+        let Host { config, agreement, has_one_region, .. } = &*self.host;
+        let is_singleton = config.runs_while_owner && has_one_region.load(Ordering::Relaxed);
+        let key = agreement.find_key(parts, is_forwarded)?;
+        Ok(key.or_else(|| is_singleton.then(|| Key::public(SINGLETON_KEY.to_owned()))))
     }
 
     /// Checks and normalizes a request's head. Returns its key, its depth, and whether it asks for an upgrade.
@@ -217,7 +205,7 @@ impl Proxy {
             check_request(parts)?;
         }
         let is_upgrade = normalize(parts, is_forwarded);
-        let key = self.find_key(parts)?;
+        let key = self.find_key(parts, is_forwarded)?;
         if is_forwarded && (key.is_none() || parts.headers.get(KEYSPACE) != self.keyspace.as_ref()) {
             let addr = &config.addr;
             let why = format!(
@@ -250,6 +238,10 @@ impl Proxy {
     ) -> Result<Response, Refusal> {
         let (admission, is_forwarded, (mut parts, body)) =
             (&self.admission, claimant.is_forwarded, request.into_parts());
+        if !self.host.agreement.is_known() {
+            let has_regions = !self.host.region_ids().is_empty();
+            Box::pin(self.host.agreement.wait(&parts, has_regions, self.host.config.call_timeout)).await?;
+        }
         let (key, depth, is_upgrade) = self.inspect(&mut parts, port, is_forwarded)?;
         let is_grpc = self.host.app.is_http2 && stream::is_grpc(&parts.headers);
         self.rewrite_headers(&mut parts, port, is_forwarded, is_grpc);

@@ -1,7 +1,7 @@
 //! [`Region`]: the calls and streams of a region that the application has opened under one epoch.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use axum::body::Bytes;
@@ -34,6 +34,8 @@ pub(crate) struct Region {
     pub cancelled_until: Mutex<Option<Instant>>,
     /// Whether a work call has returned.
     pub has_worked: AtomicBool,
+    /// Whether the application may have state for the region's keys.
+    pub has_state: AtomicBool,
     /// The load since the last heartbeat.
     pub reads: AtomicU64,
     pub writes: AtomicU64,
@@ -74,6 +76,7 @@ impl Region {
             forgotten,
             cancelled_until: Mutex::default(),
             has_worked,
+            has_state: AtomicBool::new(false),
             reads,
             writes,
         }
@@ -95,6 +98,7 @@ impl Region {
     }
 
     fn count_call(self: &Arc<Self>, activity: &mut Activity, depth: usize) -> Call {
+        self.has_state.store(true, Ordering::Relaxed);
         activity.calls.get_mut(depth).into_iter().for_each(|calls| *calls += 1);
         Call { region: Arc::clone(self), depth }
     }

@@ -9,22 +9,26 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use axum::http::StatusCode;
 use datanode::internal::{CallError, Metrics, Operation, lock, sample};
 use datanode::shard::Error;
 use datanode::{
-    Abilities, Clock as _, Epoch, HandleControl, HandlerError, HeartbeatResponseHandler, KeyRange,
+    Abilities, BootTime, Clock as _, Epoch, HandleControl, HandlerError, HeartbeatResponseHandler, KeyRange,
     OpenOptions, OpenRequest, Position, RegionAliveKeeper, RegionError, RegionId, RegionRole, RegionServer,
     RegionStat, RequestKind, ResponseContext, Storage, SystemClock, WriteGuard,
 };
-use futures_util::future::{OptionFuture, join_all};
+use futures_util::future::join_all;
 use rustix::process::Signal;
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::sync::{Notify, RwLock, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::app::App;
 use crate::child::Child;
+use crate::deadlines::Deadline;
 use crate::hooks::{Hook, NO_HOOKS, Reply};
+use crate::key_rules::Agreement;
 use crate::liveness::Busy;
+use crate::memory::{Memory, Recall, overlaps};
 use crate::owner::{self, End};
 use crate::region::Region;
 use crate::{Config, Rule, work};
@@ -38,7 +42,7 @@ const USUAL_LEASE: Duration = Duration::from_secs(5);
 /// The part of the lease that must be left at the start of a work call.
 const START_MARGIN: Duration = Duration::from_millis(1_500);
 
-/// The part of the lease that is kept for killing the application.
+/// The part of the lease that is kept for killing the application. The watchdog acts after half of it.
 const KILL_MARGIN: Duration = Duration::from_millis(500);
 
 /// Interval at which a running call renews its guard.
@@ -73,10 +77,16 @@ pub(crate) struct Host {
     pub config: Config,
     pub app: App,
     pub child: Arc<Child>,
+    pub agreement: Agreement,
+    pub memory: Mutex<Memory>,
+    /// Each change of a region holds a share, and a restart of the application holds it alone.
+    pub turn: RwLock<()>,
+    /// The deadline of a worker between its calls.
+    idle_deadline: Deadline,
     pub metrics: Arc<Metrics>,
     pub keeper: OnceLock<Weak<RegionAliveKeeper>>,
     pub work_slots: Semaphore,
-    /// Set at the application's first response.
+    /// Set at the application's first response after each start.
     pub has_responded: watch::Sender<bool>,
     /// Notified when a request waits for that response.
     pub is_awaited: Notify,
@@ -102,6 +112,10 @@ impl Host {
         let streams_counted_at = Mutex::new(Instant::now());
         Host {
             is_awaited: Notify::new(),
+            agreement: Agreement::new(&config),
+            memory: Mutex::default(),
+            turn: RwLock::default(),
+            idle_deadline: child.deadlines.add(),
             has_one_region: (config.initial_regions == Some(1)).into(),
             config,
             app,
@@ -120,10 +134,9 @@ impl Host {
     }
 
     pub fn start_app(&self, variables: &[(&str, String)]) -> Result<(), String> {
-        let pid =
-            self.child.start(variables).map_err(|error| format!("cannot start the application: {error}"))?;
-        tracing::info!(pid, port = self.app.addr.port(), "started the application");
-        Ok(())
+        let port = self.app.addr.port();
+        let log = move |pid| tracing::info!(pid, port, "started the application");
+        self.child.start(variables, log).map_err(|error| format!("cannot start the application: {error}"))
     }
 
     pub fn keeper(&self) -> Option<Arc<RegionAliveKeeper>> {
@@ -178,6 +191,34 @@ impl Host {
         self.scaled(KILL_MARGIN)
     }
 
+    /// Returns the time at which the watchdog kills an application that may act up to `until`.
+    fn watchdog_time(&self, until: BootTime) -> BootTime {
+        match until == BootTime::MAX || !self.config.has(Rule::WatchdogKeepsDeadlines) {
+            true => BootTime::MAX,
+            false => until.before(self.kill_margin() / 2),
+        }
+    }
+
+    /// Gives the watchdog a deadline for a worker, whose own threads may act between its calls. While the leases are
+    /// too short for a call, the deadline only shows that this process runs, so that the worker outlasts an outage of metasrv.
+    fn update_idle_deadline(&self) {
+        let (now, margin, keeper) = (SystemClock.now(), self.scaled(START_MARGIN), self.keeper());
+        let until = |id: &RegionId| {
+            let leased = keeper.as_ref().and_then(|keeper| keeper.region(*id)).map(|lease| lease.until());
+            leased.filter(|until| until.since(now) >= margin).unwrap_or(now + (self.lease() - margin))
+        };
+        let earliest = self.region_ids().iter().map(until).min();
+        self.idle_deadline.set(self.watchdog_time(earliest.unwrap_or(BootTime::MAX)));
+    }
+
+    /// Keeps the deadline of a worker current. Never returns.
+    pub async fn keep_idle_deadline(self: Arc<Self>) {
+        loop {
+            self.update_idle_deadline();
+            sleep(self.scaled(RENEW_INTERVAL)).await;
+        }
+    }
+
     /// Returns whether a guard lasts long enough for a work call.
     pub fn has_time_for_work(&self, guard: &WriteGuard) -> bool {
         guard.until().since(SystemClock.now()) >= self.scaled(START_MARGIN)
@@ -198,6 +239,8 @@ impl Host {
     }
 
     /// Awaits a call, and renews its guard meanwhile. Gives up `margin` before the guard expires, or after `limit`.
+    ///
+    /// With a margin, the caller then kills the application. The watchdog does so if this process cannot.
     pub async fn supervise<T>(
         &self,
         mut call: Pin<&mut impl Future<Output = T>>,
@@ -206,7 +249,11 @@ impl Host {
         limit: Duration,
     ) -> Result<T, Overrun> {
         let (began, mut was_late) = (Instant::now(), false);
+        let deadline = (guard.is_some() && !margin.is_zero()).then(|| self.child.deadlines.add());
         loop {
+            if let Some((deadline, guard)) = deadline.as_ref().zip(guard.as_ref()) {
+                deadline.set(self.watchdog_time(guard.until()));
+            }
             let lease = guard
                 .as_ref()
                 .map_or(Duration::MAX, |it| it.until().since(SystemClock.now()).saturating_sub(margin));
@@ -248,11 +295,11 @@ impl Host {
         let post = pin!(self.app.call_hook(hook.path(), region.body.clone()));
         let ended = match self.supervise(post, guard, self.kill_margin(), self.config.call_timeout).await {
             Ok(Ok((status, body))) => Ok(Ok(Reply { hook, status, body })),
-            Ok(Err(CallError::Reset(why))) if hook == Hook::Open => {
+            Ok(Err(CallError::Reset(why, _))) if hook == Hook::Open => {
                 Ok(Err(format!("{hook} was reset ({why}). {NO_HOOKS}")))
             }
             Ok(Err(CallError::NotSent(why))) => Ok(Err(format!("cannot connect to the application: {why}"))),
-            Ok(Err(CallError::Broken(why) | CallError::Reset(why))) => {
+            Ok(Err(CallError::Broken(why) | CallError::Reset(why, _))) => {
                 blame();
                 sleep(self.scaled(EXIT_GRACE)).await;
                 let advice = if hook == Hook::Open { format!(". {NO_HOOKS}") } else { String::new() };
@@ -285,16 +332,51 @@ impl Host {
 
     async fn open(self: Arc<Self>, request: OpenRequest, range: KeyRange) -> Result<(), RegionError> {
         let (id, epoch, was_open) = (request.region, request.epoch, self.region(request.region).is_some());
-        let source = request.take_over.as_ref().map(|part| self.close_below(part.from, part.epoch));
-        tokio::join!(self.close_below(id, epoch), OptionFuture::from(source));
+        let mut turn = self.turn.read().await;
+        self.close_predecessors(&request, &range).await;
         if self.region(id).is_some() {
             return Ok(());
         }
         if self.config.runs_while_owner {
             self.check_is_spare().await?;
         }
-        let region = Arc::new(Region::new(id, epoch, range));
-        if self.config.has(Rule::EachEpochOpens) || !(was_open || request.take_over.is_some()) {
+        let recall = || lock(&self.memory).recall(&range, epoch);
+        if recall() == Recall::Outdated {
+            drop(turn);
+            let alone = self.turn.write().await;
+            if recall() == Recall::Outdated {
+                self.restart(id).await;
+            }
+            turn = alone.downgrade();
+        }
+        let region = Region::new(id, epoch, range.clone());
+        region.has_state.store(recall() == Recall::Current, Ordering::Relaxed);
+        let is_announced =
+            self.config.has(Rule::EachEpochOpens) || !(was_open || request.take_over.is_some());
+        let begun = self.begin(region, is_announced).await;
+        drop(turn);
+        begun
+    }
+
+    /// Closes the regions that have had keys of `range` under earlier epochs.
+    async fn close_predecessors(self: &Arc<Self>, request: &OpenRequest, range: &KeyRange) {
+        let earlier = |it: &&Arc<Region>| {
+            it.epoch < request.epoch && (it.id == request.region || overlaps(&it.range, range))
+        };
+        let earlier: Vec<_> =
+            lock(&self.regions).values().filter(earlier).map(|it| (it.id, it.epoch)).collect();
+        join_all(earlier.iter().map(|(id, _)| self.close_below(*id, request.epoch))).await;
+        // metasrv splits and merges only regions that are writable, and on one datanode.
+        if let Some(part) = request.take_over.as_ref().filter(|part| part.epoch == request.epoch) {
+            let parts = earlier.into_iter().filter(|(id, _)| [request.region, part.from].contains(id));
+            parts.for_each(|region| lock(&self.memory).extend_to(region, request.epoch));
+        }
+    }
+
+    /// Calls the hook `open` if the region `is_announced`, and then lets calls of the region begin.
+    pub async fn begin(self: &Arc<Self>, region: Region, is_announced: bool) -> Result<(), RegionError> {
+        let (id, region) = (region.id, Arc::new(region));
+        if is_announced {
             let began = Instant::now();
             let opened = self.announce(Hook::Open, &region).await;
             let error = opened.as_ref().err().map(|error| match error.storage_epoch {
@@ -303,29 +385,33 @@ impl Host {
             });
             self.metrics.observe(Operation::Load, began, error.as_ref());
             // A refused epoch is no fault of the application, and only `work` shows that a worker works.
-            let counts = opened
-                .as_ref()
-                .map_or_else(|error| error.storage_epoch.is_none(), |()| !self.config.has_work);
+            let counts =
+                opened.as_ref().map_or_else(|error| error.storage_epoch.is_none(), |_| !self.config.has_work);
             if let Some(keeper) = self.keeper().filter(|_| counts) {
                 keeper.record_call(id, began, opened.as_ref().err().map(|error| error.message.as_str()));
             }
-            opened?;
+            region.has_state.fetch_or(opened?, Ordering::Relaxed);
+        }
+        if lock(&self.memory).recall(&region.range, region.epoch) != Recall::Nothing {
+            self.change_memory(|memory| memory.remove(&region.range));
         }
         lock(&self.regions).insert(id, Arc::clone(&region));
         if self.config.has_work {
-            tokio::spawn(work::run(self, region));
+            self.update_idle_deadline();
+            tokio::spawn(work::run(Arc::clone(self), region));
         } else if self.config.runs_while_owner {
-            tokio::spawn(owner::run(self, region));
+            tokio::spawn(owner::run(Arc::clone(self), region));
         }
         Ok(())
     }
 
-    /// Calls `open` or `close`, if the application has hooks.
-    async fn announce(&self, hook: Hook, region: &Region) -> Result<(), RegionError> {
-        match self.config.has_hooks {
-            true => self.call(hook, region, None).await.map_err(RegionError::new)?.acknowledged(region.epoch),
-            false => Ok(()),
+    /// Calls `open` or `close`, if the application has hooks. Returns whether it has handled the call.
+    async fn announce(&self, hook: Hook, region: &Region) -> Result<bool, RegionError> {
+        if !self.config.has_hooks {
+            return Ok(false);
         }
+        let reply = self.call(hook, region, None).await.map_err(RegionError::new)?;
+        reply.acknowledged(region.epoch).map(|()| reply.status != StatusCode::NOT_FOUND)
     }
 
     /// With `--while-owner`, the application runs once, for one epoch of one region.
@@ -380,8 +466,11 @@ impl Host {
         let closing = tokio::spawn(async move {
             let forget = async || {
                 region.drained(0).await;
-                if let Err(error) = host.announce(Hook::Close, &region).await {
-                    tracing::warn!(region = %id, "{error}");
+                let closed = host.announce(Hook::Close, &region).await;
+                let is_handled =
+                    closed.inspect_err(|error| tracing::warn!(region = %id, "{error}")) == Ok(true);
+                if !is_handled && host.config.may_remember() && region.has_state.load(Ordering::Relaxed) {
+                    host.change_memory(|memory| memory.record(id, region.epoch, region.range.clone()));
                 }
                 lock(&host.regions).remove(&id);
             };
@@ -400,6 +489,9 @@ impl HeartbeatResponseHandler for Host {
     fn handle(&self, context: &mut ResponseContext<'_>) -> Result<HandleControl, HandlerError> {
         if let Some(lease) = context.response.region_lease.as_ref().filter(|lease| lease.lease_ms > 0) {
             self.lease_ms.store(lease.lease_ms, Ordering::Relaxed);
+        }
+        if context.response.keyspace_rules.is_some() || context.response.region_lease.is_some() {
+            self.agreement.record(context.response.keyspace_rules.as_deref(), context.term());
         }
         Ok(HandleControl::Continue)
     }
@@ -426,11 +518,13 @@ impl RegionServer for Server {
     }
 
     async fn end_writes(&self, region: RegionId, epoch: Epoch) -> Result<Option<Position>, RegionError> {
+        let _turn = self.host.turn.read().await;
         self.host.close_below(region, epoch.next()).await;
         Ok(None)
     }
 
     async fn close(&self, region: RegionId) -> Result<(), RegionError> {
+        let _turn = self.host.turn.read().await;
         self.host.close_below(region, Epoch(u64::MAX)).await;
         Ok(())
     }

@@ -87,6 +87,8 @@ struct State {
     rewound: BTreeSet<RegionId>,
     /// Whether the last lease came with `storage_changed`.
     is_storage_changed: bool,
+    /// A sidecar's key rules, and the regions that its application may remember.
+    sidecar: Option<(admin::KeyRules, Vec<u64>)>,
 }
 
 /// Consecutive checks with the same result.
@@ -106,6 +108,12 @@ impl HealthTracker {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    #[cfg(feature = "internal")]
+    pub(crate) fn describe_sidecar(&self, rules: admin::KeyRules, remembered_region_ids: Vec<u64>) {
+        self.state().sidecar = Some((rules, remembered_region_ids));
+        self.changed.notify_one();
     }
 
     /// Counts the result of a check that began at `began`.
@@ -303,6 +311,8 @@ impl HealthTracker {
             || admin::WriteHealth {
                 calls,
                 needs_keyspace,
+                key_rules: state.sidecar.as_ref().map(|(rules, _)| rules.clone()),
+                remembered_region_ids: state.sidecar.as_ref().map_or_default(|(_, regions)| regions.clone()),
                 request_failures,
                 requests_succeed,
                 storage_checks: has_check.then(|| checks.unwrap_or_default()),

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use metasrv_core::id::{Incarnation, NodeKey, Role, Term};
+use metasrv_core::keyspace::{MAX_KEY_RULE_BYTES, MAX_SIDECAR_ENTRIES};
 use metasrv_proto::PROTOCOL_VERSION;
 use metasrv_proto::admin::{FollowerSet, RegionSet};
 use metasrv_proto::meta::{HeartbeatRequest, RequestHeader};
@@ -187,6 +188,18 @@ pub fn check_body(request: &HeartbeatRequest, node: &NodeKey) -> Result<(), Stat
             return Err(exceeded("info.keyspaces", MAX_MAP_ENTRIES, info.keyspaces.len()));
         }
         info.keyspaces.iter().try_for_each(|name| check_length("info.keyspaces", name, MAX_NAME_BYTES))?;
+    }
+    if let Some(health) = &request.write_health {
+        let flags = health.key_rules.as_ref().map_or(&[][..], |rules| &rules.flags);
+        for (field, found) in [
+            ("write_health.key_rules", flags.len()),
+            ("write_health.remembered_region_ids", health.remembered_region_ids.len()),
+        ] {
+            if found > MAX_SIDECAR_ENTRIES {
+                return Err(exceeded(field, MAX_SIDECAR_ENTRIES, found));
+            }
+        }
+        flags.iter().try_for_each(|flag| check_length("write_health.key_rules", flag, MAX_KEY_RULE_BYTES))?;
     }
     if let Some(lock) = &request.directory_lock {
         check_length("directory_lock.boot_id", &lock.boot_id, MAX_NAME_BYTES)?;

@@ -183,6 +183,8 @@ impl Drop for GaugeReset {
         for kind in [
             Kind::KeyspaceMissing,
             Kind::KeyspaceMisplaced,
+            Kind::KeyRulesConflict,
+            Kind::KeyRulesDiffer,
             Kind::CrashLoop,
             Kind::OpeningsFail,
             Kind::StorageMissing,

@@ -23,6 +23,12 @@ pub const MAX_INITIAL_REGIONS: usize = 10_000;
 #[doc(hidden)]
 pub const MAX_SIDECAR_REGIONS: usize = 1_024;
 
+/// Maximum number of key rules, and of remembered regions, that a sidecar reports.
+pub const MAX_SIDECAR_ENTRIES: usize = 1_024;
+
+/// Maximum length of a sidecar's `--route` or `--key`, together with the name of the flag.
+pub const MAX_KEY_RULE_BYTES: usize = 1_024;
+
 /// Maximum length of a keyspace name, in bytes.
 const MAX_NAME_BYTES: usize = 63;
 

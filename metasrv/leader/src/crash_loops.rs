@@ -19,14 +19,14 @@ const MAX_GAP: Duration = Duration::from_secs(6 * 60);
 /// Shortest time without an exit after which a loop is over.
 const MIN_CALM: Duration = Duration::from_secs(60);
 
-/// An exit of a sidecar's application that nobody has requested.
+/// An exit of a sidecar's application that nobody has requested, or the loss of a sidecar.
 pub struct Crash {
     /// The nonce of the sidecar's process, which may repeat its report.
     pub nonce: u64,
     /// Time since the application started.
     pub age: Duration,
-    /// The exit code, as a shell reports it.
-    pub code: u32,
+    /// The exit code, as a shell reports it. `None` if the sidecar was lost without a report.
+    pub code: Option<u32>,
     /// The sidecar's description of the exit. May be empty.
     pub why: String,
 }
@@ -72,7 +72,7 @@ impl CrashLoops {
         CrashLoops { metrics: Arc::clone(metrics), by_keyspace: Mutex::default() }
     }
 
-    /// Records an exit. The caller has checked that the keyspace exists.
+    /// Records an exit. The next review forgets it if the keyspace does not exist.
     pub fn record(&self, keyspace: &str, crash: Crash, now: BootTime) {
         let by_keyspace = &mut *self.by_keyspace.lock();
         match by_keyspace.get_mut(keyspace) {
@@ -99,6 +99,7 @@ impl CrashLoops {
             let (subject, exists) = (format!("keyspace {name}"), exists(name));
             if exists && series.is_loop(now) {
                 let Crash { code, why, .. } = &series.latest;
+                let code = code.map_or_else(|| "unknown".to_owned(), |code| code.to_string());
                 let what = format!(
                     "its application has exited {} times in {}, last with exit code {code}{}{why}",
                     series.length,
@@ -106,7 +107,7 @@ impl CrashLoops {
                     if why.is_empty() { "" } else { ": " },
                 );
                 found.raise(Kind::CrashLoop, &subject, &what, now);
-                crash_loops.with_label_values(&[name, &code.to_string()]).set(series.length.into());
+                crash_loops.with_label_values(&[name, &code]).set(series.length.into());
             } else {
                 found.clear(Kind::CrashLoop, &subject);
             }
@@ -123,7 +124,7 @@ mod tests {
     fn over_at(exits: &[(u64, u64)]) -> Option<u64> {
         let at = |second: u64| BootTime::from_millis(second * 1_000);
         let crash =
-            |(nonce, age)| Crash { nonce, age: Duration::from_secs(age), code: 1, why: String::new() };
+            |(nonce, age)| Crash { nonce, age: Duration::from_secs(age), code: Some(1), why: String::new() };
         let mut series = Series::new(crash(exits[0]), at(exits[0].0));
         exits[1..].iter().for_each(|exit| series.add(crash(*exit), at(exit.0)));
         let last = exits.last()?.0;

@@ -419,6 +419,11 @@ pub struct HeartbeatResponse {
     /// what the next `lease_report` shows as valid.
     #[prost(bool, tag = "118")]
     pub lease_report_wanted: bool,
+    /// In response to a sidecar's report of its key rules.
+    #[prost(message, optional, boxed, tag = "119")]
+    pub keyspace_rules: ::core::option::Option<
+        ::prost::alloc::boxed::Box<super::super::super::metasrv::v1::KeyspaceRules>,
+    >,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeartbeatConfig {

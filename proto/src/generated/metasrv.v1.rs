@@ -1023,6 +1023,30 @@ pub struct WriteHealth {
     /// Whether the datanode is an application that cannot serve without the keyspace that it names.
     #[prost(bool, tag = "8")]
     pub needs_keyspace: bool,
+    /// The rules by which a sidecar finds the key of a request. Absent for any other datanode.
+    #[prost(message, optional, tag = "9")]
+    pub key_rules: ::core::option::Option<KeyRules>,
+    /// Regions that have left a sidecar, and whose state its application may still have. The sidecar restarts
+    /// the application if one returns, so balancing moves none of them back. Lists at most 1,024.
+    #[prost(uint64, repeated, tag = "10")]
+    pub remembered_region_ids: ::prost::alloc::vec::Vec<u64>,
+}
+/// The flags `--route` and `--key` of one sidecar, in the order in which they apply.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyRules {
+    /// Each flag with its value, such as `--route /rooms/{key}`. At most 1,024 flags of 1,024 bytes.
+    #[prost(string, repeated, tag = "1")]
+    pub flags: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The key rules of all sidecars of a keyspace.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KeyspaceRules {
+    /// False while the leader has not compared the sidecars. A sidecar then keeps the rules that it knows.
+    #[prost(bool, tag = "1")]
+    pub is_complete: bool,
+    /// The different rules, those of the oldest sidecar first. Empty if all sidecars agree.
+    #[prost(message, repeated, tag = "2")]
+    pub variants: ::prost::alloc::vec::Vec<KeyRules>,
 }
 /// The regions in which clients' requests have failed or timed out for five seconds, or whose data is damaged.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

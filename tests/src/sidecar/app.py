@@ -93,6 +93,8 @@ def transfer(hook, call, save_ms):
 
 def run_hook(serial, hook, call):
     now = knobs()
+    if now.get("no_hooks") and hook != "work":
+        return 404, ""
     transfer(hook, call, now.get("save_ms", 0))
     if now.get("crash") == [hook, call["region"]]:
         time.sleep(now.get("crash_after_ms", 0) / 1000)

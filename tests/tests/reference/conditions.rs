@@ -67,6 +67,7 @@ fn background(kind: Kind) -> &'static str {
         Kind::KeyspaceMissing | Kind::KeyspaceMisplaced => {
             "[The sidecar's keyspace](sidecar.md#the-keyspace)"
         }
+        Kind::KeyRulesConflict | Kind::KeyRulesDiffer => "[Different routes](sidecar.md#different-routes)",
         Kind::CrashLoop => "[Health and rollouts](sidecar.md#health-and-rollouts)",
         Kind::DuplicateNodeId | Kind::StartFailed => "[Maintenance](../operate/maintenance.md)",
         Kind::DuplicateReplicaName | Kind::UnreachableAddress => "[Configuration](configuration.md)",

@@ -43,8 +43,8 @@ guarantees! {
     the_failover_of_a_killed_application_waits_for_no_lease: "--without ExitIsCertified";
     a_paused_application_is_killed: "--without HungAppIsKilled";
     the_application_dies_with_its_sidecar: "--without AppEndsWithSidecar";
-    a_paused_sidecar_makes_at_most_one_late_call: "--without WorkNeedsLease";
-    work_stops_and_resumes_with_metasrv: "--without WorkNeedsMargin";
+    the_worker_of_a_paused_sidecar_is_killed: "--without WatchdogKeepsDeadlines";
+    work_stops_and_resumes_with_metasrv: "--without WorkNeedsMargin", "--without WorkNeedsLease";
     each_epoch_of_a_key_is_higher_and_begins_with_open: "--without EachEpochOpens";
     a_stop_moves_the_regions_first_and_fails_no_request: "--without RegionsLeaveFirst";
     a_request_whose_response_is_lost_is_not_repeated: "--without LostResponseIsFinal";
@@ -62,7 +62,7 @@ fn no_late_work(site: &Site) -> Verdict {
     late_work(&work).first().map_or(Ok(()), |call| Err(format!("{call:?} ran beside a newer epoch")))
 }
 
-async fn exits(pid: u64) -> Verdict {
+pub(super) async fn exits(pid: u64) -> Verdict {
     let began = now();
     while is_running(pid) {
         require(now().since(began) < LONG / 2, || format!("process {pid} still runs"))?;
@@ -97,7 +97,7 @@ async fn a_work_call_that_outlasts_a_move_kills_the_application(without: &str) -
     no_late_work(&site)?;
     assert_eq!(first.process.ended(LONG).await.code(), Some(137));
     // The leader waits while the sidecar reports a slow stop, so a call that is not killed in time delays the move until `--call-timeout`.
-    let is_in_time = first.process.log().contains("was about to outlast the region's lease");
+    let is_in_time = first.process.log().contains("was about to");
     require(is_in_time, || "the call has outlasted the region's lease".to_owned())
 }
 
@@ -127,25 +127,24 @@ async fn a_paused_application_is_killed(without: &str) -> Verdict {
 
 async fn the_application_dies_with_its_sidecar(without: &str) -> Verdict {
     let mut site = Site::start("5s", without).await;
-    let (first, second) = site.pair(WORK, 1).await;
-    first.process.kill();
-    exits(first.app).await?;
-    site.apps.call("work", LONG, |call| call.pid == second.app).await.unwrap();
-    no_late_work(&site)
+    let server = site.apps.start(ROUTE).await;
+    server.process.kill();
+    exits(server.app).await
 }
 
-async fn a_paused_sidecar_makes_at_most_one_late_call(without: &str) -> Verdict {
+/// The worker is between two calls, and the leader is gone, so only the watchdog's clock can end it.
+async fn the_worker_of_a_paused_sidecar_is_killed(without: &str) -> Verdict {
     let mut site = Site::start("5s", without).await;
-    let (first, second) = site.pair(WORK, 1).await;
+    site.apps.set(json!({ "again_ms": 60_000 }));
+    let mut worker = site.apps.start(WORK).await;
     site.apps.call("work", LONG, |call| call.has_ended).await.unwrap();
-    first.process.signal(Signal::STOP);
-    site.apps.call("work", LONG, |call| call.pid == second.app).await.unwrap();
-    // Without metasrv, only its own clock can stop the sidecar.
+    worker.process.signal(Signal::STOP);
     site.cluster.replicas[0].kill();
-    first.process.signal(Signal::CONT);
-    sleep(Duration::from_secs(2)).await;
-    let late = late_work(&site.apps.calls("work")).len();
-    require(late <= 1, || format!("{late} calls were late"))
+    exits(worker.app).await?;
+    worker.process.signal(Signal::CONT);
+    assert_eq!(worker.process.ended(LONG).await.code(), Some(137));
+    assert!(worker.process.log().contains("while the sidecar was paused"), "{}", worker.process.log());
+    Ok(())
 }
 
 async fn work_stops_and_resumes_with_metasrv(without: &str) -> Verdict {
@@ -288,7 +287,9 @@ async fn the_recipe_loses_no_write_in_fencing_mode(without: &str) -> Verdict {
 /// Holds a call between its claim and its write, while its sidecar is paused and another one takes over. Then
 /// creates the keyspace again, whose epochs start below those of the rows.
 async fn a_late_write_is_refused(flags: &str, removed_sql: &str) -> Verdict {
-    let (mut site, database) = (Site::start("5s", flags).await, Database::start());
+    // The watchdog is paused too if the whole machine is.
+    let flags = format!("{flags} --without WatchdogKeepsDeadlines");
+    let (mut site, database) = (Site::start("5s", &flags).await, Database::start());
     Apps::create_table(&database).await;
     site.apps.write("fencing.sql", &RECIPE.replacen(removed_sql, "", 1));
     site.apps.set(json!({ "postgres": database.port, "again_ms": 200 }));

@@ -119,7 +119,7 @@ impl Site {
                 (free_port(), format!("127.0.0.1:{}", free_port()), public_addr());
             let http2 = if is_app_http2 { "--app-http2" } else { "" };
             let flags = format!(
-                "--keyspace app --regions 2 --route /keys/{{key}} --key header:x-room --no-hooks --app-port {port} --http-addr {status} {public} {http2}"
+                "--keyspace app --regions 2 --route /keys/{{key}} --key header:x-room --no-hooks --stateless --app-port {port} --http-addr {status} {public} {http2}"
             );
             let sidecar = apps.spawn_command(&flags, &["sleep", "3600"]);
             sidecar.process.wait_for_log("started the application").await;

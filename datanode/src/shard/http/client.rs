@@ -21,6 +21,7 @@ use hyper_util::rt::TokioIo;
 use metasrv_client::root_cause;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
+use tonic::Code;
 use tonic::codegen::Service;
 
 use super::connection::socket::Outgoing;
@@ -39,8 +40,9 @@ pub enum CallError {
     NotSent(String),
     /// The server may still be handling the request.
     Broken(String),
-    /// The server has reset the request's HTTP/2 stream, as a gRPC server does for other requests.
-    Reset(String),
+    /// The server has reset the request's HTTP/2 stream, as a gRPC server does for other requests. The code is the
+    /// status that gRPC maps the reset to.
+    Reset(String, Code),
 }
 
 /// Returns the error with which an HTTP/2 server has ended a stream.
@@ -52,10 +54,14 @@ fn remote_cause<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a h2::Error> {
 impl CallError {
     /// Classifies the failure of a request that the server may have processed.
     pub fn broken(error: &(dyn Error + 'static)) -> CallError {
-        match remote_cause(error).is_some_and(h2::Error::is_reset) {
-            true => CallError::Reset(root_cause(error)),
-            false => CallError::Broken(root_cause(error)),
-        }
+        let code = match remote_cause(error).filter(|cause| cause.is_reset()).and_then(h2::Error::reason) {
+            None => return CallError::Broken(root_cause(error)),
+            Some(h2::Reason::CANCEL) => Code::Cancelled,
+            Some(h2::Reason::ENHANCE_YOUR_CALM) => Code::ResourceExhausted,
+            Some(h2::Reason::INADEQUATE_SECURITY) => Code::PermissionDenied,
+            Some(_) => Code::Internal,
+        };
+        CallError::Reset(root_cause(error), code)
     }
 
     fn without_response(error: &legacy::Error) -> CallError {
@@ -198,7 +204,7 @@ impl PeerClient {
         let failed = |why| format!("the request to {addr} failed: {why}");
         client.send(request).await.map_err(|error| match error {
             CallError::NotSent(why) => shard::Error::Retry(failed(why)),
-            CallError::Broken(why) | CallError::Reset(why) => shard::Error::Unknown(failed(why)),
+            CallError::Broken(why) | CallError::Reset(why, _) => shard::Error::Unknown(failed(why)),
         })
     }
 }

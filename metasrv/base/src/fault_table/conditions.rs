@@ -278,7 +278,18 @@ kinds! {
         "keyspace of an application is on another storage"
         "A region never leaves its storage. Give the application another keyspace. If this one holds no data that \
          you need, you can instead replace it while the application runs (docs/runbook.md#give-up-data).";
-    /// The application of a keyspace's sidecars has exited three times in a row, each within six minutes of the last.
+    /// Two sidecars of a keyspace have different `--route` or `--key` flags, and neither only adds to those of the other.
+    KeyRulesConflict = "key_rules_conflict" Bad
+        "sidecars disagree on their keys"
+        "Give all sidecars of the keyspace the same --route and --key flags, in the same order. Until then, some of them \
+         refuse the disputed requests with status 503.";
+    /// Some sidecars of a keyspace lack a `--route` or `--key` of the others, as in a rollout that adds or removes one.
+    KeyRulesDiffer = "key_rules_differ" Warning
+        "some sidecars lack a route or a key source"
+        "Finish the rollout, or give all sidecars of the keyspace the same --route and --key flags. Until then, a sidecar \
+         refuses the requests that only the others route, with status 503.";
+    /// The application of a keyspace's sidecars has exited three times in a row, each within six minutes of the last. A
+    /// sidecar that is lost without a report counts too.
     CrashLoop = "crash_loop" Bad
         "application keeps exiting"
         "Read the log of a sidecar, and fix the application or roll it back. The restarts go on meanwhile.";

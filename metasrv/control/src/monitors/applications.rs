@@ -2,6 +2,7 @@
 //!
 //! A review walks all nodes. It runs when a heartbeat requests it, when the keyspaces change, and otherwise rarely.
 
+mod key_rules;
 mod keyspaces;
 mod workers;
 
@@ -25,7 +26,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between reviews that nothing has requested. Sidecars of older releases request none.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Interval between reviews while a process is not in good standing.
+/// Interval between reviews while a process is not in good standing, or sidecars have different key rules.
 const BUSY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The processes of one application in one pool.
@@ -45,6 +46,7 @@ pub struct ApplicationMonitor {
     /// The keyspaces at the last review.
     known: Arc<BTreeMap<u64, KnownKeyspace>>,
     keyspaces: keyspaces::KeyspaceCheck,
+    key_rules: key_rules::Comparison,
     trials: workers::Trials,
 }
 
@@ -61,6 +63,9 @@ impl ApplicationMonitor {
         self.earliest_at = now + MIN_INTERVAL + cx.walk_gap() * 10;
         self.due_at = now + cx.leader.nodes().walk_interval(IDLE_INTERVAL);
         cx.leader.crash_loops().review(|name| self.known.values().any(|it| it.name == name), now);
+        if !self.key_rules.review(cx, now) {
+            self.due_at = now + BUSY_INTERVAL;
+        }
         let applications = find_applications(cx, now);
         let names = applications.keys().map(|(name, _)| name.as_str()).collect();
         let problems = self.keyspaces.check(&cx.leader, &self.known, names, now);

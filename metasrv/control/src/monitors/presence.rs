@@ -1,5 +1,5 @@
 //! Records one event and one log line when a datanode is lost, and again when it returns. A graceful shutdown
-//! or an announced restart does not count as a loss.
+//! or an announced restart does not count as a loss. The loss of a sidecar also counts towards a crash loop.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use metasrv_proto::admin::StoredEvent;
 use metasrv_store::schema::event;
 
 use crate::context::Context;
-use metasrv_leader::{Leader, Node, ProbeState};
+use metasrv_leader::{Crash, Leader, Node, ProbeState};
 
 /// Returns whether the datanode's loss or return still has to be reported.
 pub fn has_changed(cx: &Context, key: &NodeKey, node: &Node, health: &Health, now: BootTime) -> bool {
@@ -47,7 +47,22 @@ pub fn report_change(cx: &Context, key: &NodeKey, now: BootTime) {
         let why = format!("the datanode {}", describe_absence(&cx.leader, &node, now));
         node.record_loss(leader.writer().queue_event(event::node_lost(key, &why)), now);
         tracing::warn!(%term, node = %key, regions, "datanode {} is lost: {why}", key.id);
+        if node.is_sidecar(key) && !node.is_dead() {
+            count_as_crash(leader, &node, now);
+        }
     }
+}
+
+/// Counts a sidecar that has reported no exit. The kernel kills it with its application if a container lacks memory.
+fn count_as_crash(leader: &Leader, node: &Node, now: BootTime) {
+    let heard_at = now.before(silence(leader, node, now));
+    let crash = Crash {
+        nonce: node.process.current().map_or(0, |process| process.nonce),
+        age: node.history.uptime().started_at().map_or(Duration::MAX, |at| heard_at.since(at)),
+        code: None,
+        why: "its sidecar was lost without a report, as after a kill for lack of memory".to_owned(),
+    };
+    leader.crash_loops().record(node.storage.reported_id(), crash, now);
 }
 
 /// Returns how long this leader has received no heartbeat from the datanode.

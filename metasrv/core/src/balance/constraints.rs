@@ -24,7 +24,9 @@ pub(super) fn plan(layout: &mut Layout<'_>, pool: &[usize]) {
                 continue;
             };
             let accepting = targets.best(from).into_iter().filter(|to| layout.accepts(*to, region));
-            let Some(to) = accepting.min_by_key(|to| !layout.keeps_spread(region, *to)) else {
+            let Some(to) =
+                accepting.min_by_key(|to| (layout.restarts(*to, region), !layout.keeps_spread(region, *to)))
+            else {
                 stranded.insert(region.class);
                 continue;
             };

@@ -67,6 +67,8 @@ pub struct Node<'a> {
     pub other_regions: usize,
     /// Sorted ids of regions that recently left the datanode, whose cache may still be there.
     pub former_regions: &'a [RegionId],
+    /// Sorted ids of regions whose return would restart a sidecar's application.
+    pub remembered_regions: &'a [RegionId],
     /// Ids of the regions that the datanode follows. A move of one of them there loads nothing.
     pub followed_regions: &'a [RegionId],
 }
@@ -88,6 +90,7 @@ impl<'a> Node<'a> {
             other_load: 0,
             other_regions: 0,
             former_regions: &[],
+            remembered_regions: &[],
             followed_regions: &[],
         }
     }

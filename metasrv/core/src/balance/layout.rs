@@ -96,6 +96,11 @@ impl<'a> Layout<'a> {
         (self.fleet.accepts)(to, region.class)
     }
 
+    /// Returns whether a move would restart the application of the sidecar `to`.
+    pub fn restarts(&self, to: usize, region: &Region) -> bool {
+        self.nodes[to].node.remembered_regions.binary_search(&region.id).is_ok()
+    }
+
     /// Returns whether a move keeps the region's group in as many zones and hosts.
     pub fn keeps_spread(&self, region: &Region, to: usize) -> bool {
         let Some(group) = self.class(region).group else { return true };
@@ -117,6 +122,7 @@ impl<'a> Layout<'a> {
             Mobility::Fixed => Some(Obstacle::Fixed),
             Mobility::Pinned if !self.options.is_requested => Some(Obstacle::Pinned),
             _ if !self.accepts(to, region) => Some(Obstacle::NotAccepted(region.class)),
+            _ if self.restarts(to, region) => Some(Obstacle::Remembered),
             _ => (!self.keeps_spread(region, to)).then_some(Obstacle::Spread),
         }
     }

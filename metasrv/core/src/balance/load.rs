@@ -204,6 +204,7 @@ impl<'a> Levels<'a> {
                 && layout.class(region).measure == Measure::Load
                 && region.load <= share
                 && layout.accepts(to, region)
+                && !layout.restarts(to, region)
                 && layout.keeps_spread(region, to)
         };
         let (below, above): (Vec<&Region>, Vec<&Region>) = layout.nodes[from]

@@ -124,6 +124,8 @@ pub enum Obstacle {
     Pinned,
     /// The move would lower the number of zones or hosts that the region's group is in.
     Spread,
+    /// The datanode is a sidecar whose application may still have an old state of the region.
+    Remembered,
     /// The region cannot move now.
     Fixed,
 }

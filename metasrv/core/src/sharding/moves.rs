@@ -90,6 +90,7 @@ impl Plan<'_> {
                 other_load: datanode.other_load.saturating_mul(LOAD_SCALE),
                 other_regions: member.regions.saturating_sub(listed),
                 former_regions: &member.former_regions,
+                remembered_regions: &member.remembered_regions,
                 ..balance::Node::new(datanode.node, datanode.storage)
             }
         });

@@ -48,6 +48,8 @@ pub struct Membership {
     pub is_new: bool,
     /// Sorted ids of regions that recently left the datanode.
     pub former_regions: Vec<RegionId>,
+    /// Sorted ids of regions whose return would restart a sidecar's application.
+    pub remembered_regions: Vec<RegionId>,
     /// Whether the datanode keeps its regions in a bucket.
     pub has_bucket: bool,
 }
@@ -62,6 +64,7 @@ impl Membership {
         slots: usize::MAX,
         is_new: false,
         former_regions: Vec::new(),
+        remembered_regions: Vec::new(),
         has_bucket: false,
     };
 }

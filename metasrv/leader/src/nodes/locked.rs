@@ -1,11 +1,13 @@
 //! A locked node, and the observations that the control loop records in it.
 
 use std::ops::Deref;
+use std::sync::Arc;
 
 use dashmap::mapref::one::RefMut;
 use metasrv_core::id::{Incarnation, NodeKey, RegionId};
 use metasrv_core::impairment::PortSurvey;
 use metasrv_core::time::BootTime;
+use metasrv_proto::admin::KeyspaceRules;
 
 use super::node::Node;
 use super::past_lease::PastLeaseTracker;
@@ -109,6 +111,11 @@ impl LockedNode<'_> {
     /// Records the judgement of an application's process.
     pub fn judge(&mut self, standing: Standing) {
         self.0.health.judge(standing);
+    }
+
+    /// Sets what a sidecar is told of its keyspace's rules. Returns whether that has changed.
+    pub fn set_keyspace_rules(&mut self, rules: &Arc<KeyspaceRules>) -> bool {
+        self.0.health.set_keyspace_rules(rules)
     }
 
     /// Marks a barrier to `process` as in flight, if one is due. Returns whether the caller must send it.

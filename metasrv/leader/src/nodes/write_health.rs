@@ -1,13 +1,14 @@
 //! The evidence of whether a datanode that sends heartbeats can also serve: its storage checks, its requests and the
 //! probes of its port. [`metasrv_core::impairment`] has the rules.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_core::id::{Incarnation, RegionId};
 use metasrv_core::impairment::{Calls, PortSurvey, Run, Vitals};
 use metasrv_core::node_regions::NodeRegions;
 use metasrv_core::time::BootTime;
-use metasrv_proto::admin::{RequestFailures, StorageChecks, WriteHealth};
+use metasrv_proto::admin::{KeyRules, KeyspaceRules, RequestFailures, StorageChecks, WriteHealth};
 use metasrv_store::schema::region::Region;
 
 use super::sparse::Empty;
@@ -94,6 +95,10 @@ pub struct NodeHealth {
     crash_suspects: Option<Vec<RegionId>>,
     needs_keyspace: bool,
     standing: Option<Standing>,
+    key_rules: Option<KeyRules>,
+    /// The rules of the keyspace's sidecars. `None` until the control loop has compared them.
+    keyspace_rules: Option<Arc<KeyspaceRules>>,
+    remembered_regions: Vec<RegionId>,
 }
 
 /// The result of a routine probe of a serving datanode's port.
@@ -126,6 +131,9 @@ impl Empty for NodeHealth {
         crash_suspects: None,
         needs_keyspace: false,
         standing: None,
+        key_rules: None,
+        keyspace_rules: None,
+        remembered_regions: Vec::new(),
     };
 }
 
@@ -149,6 +157,8 @@ impl NodeHealth {
         next_probe_at: BootTime,
         /// Whether the process cannot serve without the keyspace that it names.
         needs_keyspace: bool,
+        /// The sorted regions whose return would restart a sidecar's application.
+        remembered_regions: &[RegionId],
         /// The process whose loss the quarantine has counted, unless that process has returned.
         counted_death: Option<Incarnation>,
     }
@@ -156,6 +166,24 @@ impl NodeHealth {
     /// Returns the judgement of an application's process. `None` until the control loop has made one.
     pub fn standing(&self) -> Option<&Standing> {
         self.standing.as_ref()
+    }
+
+    /// Returns the rules by which a sidecar finds keys. `None` for any other datanode.
+    pub fn key_rules(&self) -> Option<&KeyRules> {
+        self.key_rules.as_ref()
+    }
+
+    /// Returns what a sidecar is told of its keyspace's rules.
+    pub fn keyspace_rules(&self) -> KeyspaceRules {
+        self.keyspace_rules.as_deref().cloned().unwrap_or_default()
+    }
+
+    pub(super) fn awaits_keyspace_rules(&self) -> bool {
+        self.key_rules.is_some() && self.keyspace_rules.is_none()
+    }
+
+    pub(super) fn set_keyspace_rules(&mut self, rules: &Arc<KeyspaceRules>) -> bool {
+        self.keyspace_rules.replace(Arc::clone(rules)).as_ref() != Some(rules)
     }
 
     /// Returns when the stream of a recorded process last closed while its heartbeats were on time, and the sorted
@@ -200,6 +228,7 @@ impl NodeHealth {
         let failed = check.has_responded.is_none() || (must_verify && !check.is_verified);
         self.has_verified_port |= check.is_verified;
         self.certificate_error = check.tls_error.filter(|_| failed).unwrap_or_default();
+        self.vitals.record_connection(check.has_responded.is_some());
         self.vitals.record_probe(failed, check.began);
         survey.add(&self.vitals, true, now);
         self.vitals.judge_port(*survey, !self.certificate_error.is_empty(), now);
@@ -248,6 +277,9 @@ impl NodeHealth {
         if std::mem::replace(&mut self.needs_keyspace, report.needs_keyspace) != report.needs_keyspace {
             self.standing = None;
         }
+        self.key_rules.clone_from(&report.key_rules);
+        self.remembered_regions = report.remembered_region_ids.iter().copied().map(RegionId).collect();
+        self.remembered_regions.sort_unstable();
         let cut = |error: &str| error.chars().take(MAX_ERROR_CHARS).collect();
         self.check_error = checks.or(called).map(|it| cut(&it.error)).unwrap_or_default();
         self.stuck =

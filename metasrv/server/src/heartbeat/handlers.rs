@@ -30,6 +30,7 @@ use metasrv_core::stats::NodeStat;
 use metasrv_core::time::{BootTime, Clock};
 use metasrv_leader::mailbox::{HeartbeatMailbox, OPEN_REGIONS, Pushers};
 use metasrv_leader::{FollowerReply, LockedNode};
+use metasrv_proto::admin::KeyspaceRules;
 use metasrv_proto::code;
 use metasrv_proto::meta::mailbox_message::Payload;
 use metasrv_proto::meta::{HeartbeatRequest, HeartbeatResponse, MailboxMessage, RegionLease, ResponseHeader};
@@ -100,6 +101,8 @@ pub struct HeartbeatAccumulator<'a> {
     pub lease_report_wanted: bool,
     /// The reason why the node's process is not ready, if it has asked.
     pub not_ready: String,
+    /// The rules of a sidecar's keyspace.
+    pub keyspace_rules: Option<Box<KeyspaceRules>>,
     /// The response to the node's report of its followers.
     pub followers: FollowerReply,
 }
@@ -118,6 +121,7 @@ impl HeartbeatAccumulator<'_> {
             storage_changed: self.storage_changed,
             lease_report_wanted: self.lease_report_wanted,
             not_ready: self.not_ready,
+            keyspace_rules: self.keyspace_rules,
             list_followers: self.followers.needs_list,
             followers_ready: self.followers.is_ready,
             ..HeartbeatResponse::default()

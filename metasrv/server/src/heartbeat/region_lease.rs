@@ -64,6 +64,9 @@ impl HeartbeatHandler for RegionLeaseHandler {
         };
         let report = request.write_health.as_deref();
         accumulator.health = leader.nodes().record_write_health(node, process, report, context.now);
+        if report.is_some_and(|report| report.key_rules.is_some()) {
+            accumulator.keyspace_rules = Some(node.health.keyspace_rules().into());
+        }
         if request.awaits_readiness || accumulator.health.is_readiness_withdrawn {
             accumulator.not_ready = leader.nodes().readiness_obstacle(Some(node), process);
         }

@@ -93,7 +93,7 @@ impl SupervisorService {
                 let (nonce, age) = (request.incarnation_nonce, Duration::from_millis(crash.age_ms));
                 leader.crash_loops().record(
                     &keyspace,
-                    Crash { nonce, age, code, why },
+                    Crash { nonce, age, code: Some(code), why },
                     self.shared.clock.now(),
                 );
             }

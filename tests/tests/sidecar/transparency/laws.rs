@@ -67,7 +67,7 @@ impl Case<'_> {
             Timing::ClientLeaves(step) => self.client_has_left(step),
             Timing::AppLeaves(_) => {
                 let is_own = !self.proxied.response.line.is_empty() && !self.is_from_app();
-                require(!is_own || self.manual.allows("Failures", self.is_unknown()), || {
+                require(!is_own || self.manual.allows("Failures", self.reports_failure()), || {
                     "a wrong status".to_owned()
                 })
             }
@@ -87,6 +87,16 @@ impl Case<'_> {
 
     fn is_unknown(&self) -> bool {
         self.is_own("504", "2")
+    }
+
+    /// Returns whether the sidecar reports that the application has left. In gRPC, the status is that of the reset's code.
+    fn reports_failure(&self) -> bool {
+        match self.exchange.protocol {
+            Protocol::Grpc => {
+                self.is_own("", if self.exchange.leaving == Leaving::Close { "1" } else { "13" })
+            }
+            _ => self.is_unknown(),
+        }
     }
 
     /// Returns whether the client takes the response for the application's whole one.

@@ -140,6 +140,10 @@ pub fn shortfall(shortfall: &Shortfall, survey: &Survey<'_>) -> String {
                 }
             })
         }
+        Obstacle::Remembered => Some(
+            "a region that returns would restart the application; handle the hook close, or pass --stateless"
+                .to_owned(),
+        ),
         Obstacle::Spread => Some("a move would leave a group in fewer zones or on fewer hosts".to_owned()),
         _ => Some(
             "the remaining regions are being moved, split or merged, or their last move failed".to_owned(),

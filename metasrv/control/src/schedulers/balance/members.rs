@@ -98,6 +98,7 @@ impl Members {
             member.slots = (view.limits.migrations_per_node / 2).saturating_sub(running);
             member.is_new = node.history.uptime().started_at().is_some_and(|at| now.since(at) < new_for);
             member.former_regions = node.history.former_regions();
+            member.remembered_regions = node.health.remembered_regions().to_vec();
             member.has_bucket = node.storage.info().is_bucket;
             members.by_node.insert(candidate.node, member);
             if let Some(Absence::Delayed(until)) = standstill {

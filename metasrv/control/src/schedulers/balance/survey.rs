@@ -105,6 +105,7 @@ impl<'a> Survey<'a> {
                 None => node.participation = Participation::None,
                 Some(member) => {
                     (node.is_new, node.former_regions) = (member.is_new, &member.former_regions);
+                    node.remembered_regions = &member.remembered_regions;
                     node.slots = if is_limited { member.slots } else { usize::MAX };
                     if !members.receives(candidate.node) {
                         node.participation = Participation::SourceOnly;
