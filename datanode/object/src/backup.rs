@@ -102,6 +102,8 @@ pub struct BackupReport {
     pub copied_bytes: u64,
     /// After [`backup`], the id of the storage as its datanodes report it. Otherwise empty.
     pub storage_id: String,
+    /// After [`backup`], the number of its tables that an earlier SlateDB release wrote, and that no datanode has rewritten yet.
+    pub outdated_tables: u64,
     /// After [`restore`], the folder of the destination to which it has moved the leftovers of an erased storage.
     pub moved_to: Option<String>,
 }
@@ -165,8 +167,9 @@ pub async fn backup(
             earlier_gaps.is_empty() || earlier_gaps.iter().any(|it| it.keyspace == gap.keyspace)
         });
         let Some(gap) = gaps.first() else {
+            let outdated_tables = plan.outdated_tables;
             let report = finish((&from, &to), name, plan, &copier, options).await?;
-            return Ok(BackupReport { storage_id, ..report });
+            return Ok(BackupReport { storage_id, outdated_tables, ..report });
         };
         if gaps == earlier_gaps {
             check_damage(&audit.blame(&gaps))?;

@@ -16,7 +16,7 @@ use slatedb::compactor::{
 use slatedb::config::{
     CompactionWorkerOptions, CompactorOptions, GarbageCollectorDirectoryOptions, GarbageCollectorOptions,
 };
-use slatedb::manifest::SsTableId;
+use slatedb::manifest::{SsTableId, SsTableView};
 use slatedb::{
     CompactionFilter, CompactionFilterDecision, CompactionFilterError, CompactionFilterSupplier,
     CompactionJobContext, CompactorBuilder, GarbageCollectorBuilder, RowEntry, VersionedManifest,
@@ -63,6 +63,12 @@ pub(crate) fn needed(manifest: &VersionedManifest, is_loaded: bool) -> Option<Sc
     let (waste, is_due) = (total - oldest, manifest.l0().len() >= L0_TRIGGER);
     let is_wasteful = if is_loaded { is_due && waste >= oldest } else { waste * 4 >= oldest };
     if is_wasteful && waste >= MIN_WASTE_BYTES { Some(Scope::Full) } else { is_due.then_some(Scope::Newest) }
+}
+
+/// Returns whether an earlier release of the engine wrote a table, which a later one may no longer read. Since 0.19, each
+/// table names its writer's epoch.
+pub(crate) fn is_outdated(table: &SsTableView) -> bool {
+    table.sst.info.epoch.is_none()
 }
 
 /// Returns the job and its size, or `None` if the database has no tables.

@@ -1,4 +1,4 @@
-//! Finds a log object that was cut so short that the engine takes it for a fence, and skips it without an error.
+//! Finds a log object that was emptied, which the engine takes for a fence, or that was cut to less than a footer.
 //!
 //! A fence is empty. Each batch has the next sequence number, so an emptied object also leaves a gap in the numbers of its
 //! neighbours. The last object has no successor, so only the served state that metasrv remembers shows its loss.
@@ -17,7 +17,7 @@ use slatedb::WalReader;
 use crate::bucket::Bucket;
 use crate::error::Error;
 
-/// The size of a table's footer. The engine skips an object that is no larger.
+/// The size of a table's footer. An object that is no larger has no rows.
 const FOOTER_BYTES: u64 = 10;
 
 /// Returns the number of a cut object among `logs`, which follow tables with the sequence numbers up to `flushed_seq`.

@@ -9,7 +9,7 @@ use futures_util::TryStreamExt as _;
 use metasrv_core::guard::{self, Rule};
 use object_store::{ObjectMeta, ObjectStore as _};
 use slatedb::admin::Admin;
-use slatedb::config::{CloseOptions, FlushOptions, FlushType, Settings, SstBlockSize};
+use slatedb::config::{CloseOptions, EpochClaim, FlushOptions, FlushType, Settings, SstBlockSize};
 use slatedb::db_cache::DbCache;
 use slatedb::db_cache::moka::{MokaCache, MokaCacheOptions};
 use slatedb::manifest::SsTableId;
@@ -173,7 +173,7 @@ impl Engines {
 
     /// Reads the end of a database. Fails if the database is gone, or its log has a gap or a cut object.
     ///
-    /// The engine would put its fence into a gap, and silently drop the writes behind it. It takes a cut object for a fence.
+    /// The engine would put its fence into a gap, and silently drop the writes behind it. It takes an emptied object for a fence.
     pub async fn tail(&self, region: RegionId, path: &str) -> Result<Tail, Error> {
         let missing = |why: String| Error::Missing { region, why };
         let mut listed = None;
@@ -263,7 +263,7 @@ impl Engines {
             .with_sst_block_size(BLOCK_SIZE)
             .with_seed(rand::random());
         if let Some(expected) = expected.filter(|_| guard::enabled(Rule::BucketOpenExpectsEpoch)) {
-            builder = builder.with_expected_epoch(expected);
+            builder = builder.with_epoch_claim(EpochClaim::ExpectCurrent(expected));
         }
         // A half-built database has tasks that only `close` ends. So the build runs to its end, which the dropped scope hastens.
         let (sender, built) = oneshot::channel();

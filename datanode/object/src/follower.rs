@@ -15,7 +15,7 @@ use async_trait::async_trait;
 use datanode::{Epoch, FollowOutcome, RegionId};
 use object_store::ObjectStoreExt as _;
 use slatedb::config::DbReaderOptions;
-use slatedb::db_cache::{CachedEntry, CachedKey, DbCache};
+use slatedb::db_cache::{CacheKind, CachedEntry, CachedKey, DbCache};
 use slatedb::manifest::{SsTableId, SsTableView};
 use slatedb::{CacheTarget, DbCacheManagerOps as _, DbReader, DbReaderMode, SstReader, VersionedManifest};
 use tokio::runtime::Handle;
@@ -275,20 +275,8 @@ struct RecordingCache {
 
 #[async_trait]
 impl DbCache for RecordingCache {
-    async fn get_block(&self, key: &CachedKey) -> Result<Option<CachedEntry>, slatedb::Error> {
-        self.shared.get_block(key).await
-    }
-
-    async fn get_index(&self, key: &CachedKey) -> Result<Option<CachedEntry>, slatedb::Error> {
-        self.shared.get_index(key).await
-    }
-
-    async fn get_filter(&self, key: &CachedKey) -> Result<Option<CachedEntry>, slatedb::Error> {
-        self.shared.get_filter(key).await
-    }
-
-    async fn get_stats(&self, key: &CachedKey) -> Result<Option<CachedEntry>, slatedb::Error> {
-        self.shared.get_stats(key).await
+    async fn get(&self, kind: CacheKind, key: &CachedKey) -> Result<Option<CachedEntry>, slatedb::Error> {
+        self.shared.get(kind, key).await
     }
 
     async fn insert(&self, key: CachedKey, value: CachedEntry) {

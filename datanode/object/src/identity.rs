@@ -18,7 +18,7 @@ use crate::records;
 /// The version of the bucket layout.
 pub(crate) const LAYOUT: u32 = 1;
 
-/// The SlateDB release whose format the databases have.
+/// The oldest SlateDB release that may have written a database. Its datanodes demand this text, and can read what this one writes.
 const ENGINE: &str = "slatedb 0.18";
 
 pub(crate) const PATH: &str = "storage";

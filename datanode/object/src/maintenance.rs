@@ -195,7 +195,11 @@ fn due_jobs(node: &Node, region: &Region) -> [Option<Job>; 2] {
         let may_copy = schedule.created.elapsed() >= IDLE.min(node.options.gc_delay)
             || ancestors(manifest) >= MAX_ANCESTORS / 2;
         let is_loaded = activity.last_large_flush.is_some_and(|at| at.elapsed() < IDLE);
+        // The delay keeps the rewrite out of the rollout that has brought a new engine.
+        let needs_rewrite = schedule.created.elapsed() >= node.options.gc_delay
+            && manifest.all_sst_views().any(compaction::is_outdated);
         if (may_copy && (has_foreign_keys || ancestors(manifest) > 0))
+            || needs_rewrite
             || survey.is_some_and(|survey| survey.has_many_tombstones)
         {
             Some(Scope::Full)

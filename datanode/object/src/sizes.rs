@@ -55,7 +55,7 @@ pub(crate) fn estimate(manifest: &VersionedManifest, span: &Span) -> u64 {
 /// Returns the path of the ancestor that stores a table, or `None` if the database itself does.
 pub(crate) fn table_path<'a>(manifest: &'a VersionedManifest, table: &SsTableView) -> Option<&'a str> {
     let owner = manifest.external_dbs().iter().find(|parent| parent.sst_ids.contains(&table.sst.id));
-    owner.map(|parent| parent.path.as_str())
+    owner.map(|parent| parent.path.as_ref())
 }
 
 fn open_table(

@@ -19,6 +19,7 @@ use super::audit::Damage;
 use super::transfer::{CONCURRENT_OBJECTS, persist};
 use crate::bucket::Bucket;
 use crate::clock::EngineClock;
+use crate::compaction::is_outdated;
 use crate::engine::{Engines, Tail};
 use crate::error::Error;
 use crate::options::Options;
@@ -54,6 +55,7 @@ pub(super) struct Plan {
     pub catalog: Vec<String>,
     pub stray_pins: BTreeMap<String, Vec<String>>,
     pub regions: u64,
+    pub outdated_tables: u64,
     /// The regions that cannot be read, each with the reason.
     pub damage: Damage,
 }
@@ -89,6 +91,7 @@ fn shape(record: &Record) -> Record {
 struct DatabaseCut {
     objects: Vec<Wanted>,
     fences: Vec<String>,
+    outdated_tables: u64,
     /// The ids of the checkpoints by which clones keep this database's tables.
     pins: Vec<String>,
     /// The ancestors, each with this database's pin.
@@ -202,6 +205,7 @@ impl Cuts {
             databases.values().flat_map(|(_, cut)| &cut.parents).map(|(_, pin)| pin).collect();
         for (path, cut) in all() {
             plan.objects.extend_from_slice(&cut.objects);
+            plan.outdated_tables += cut.outdated_tables;
             plan.texts.extend(cut.fences.iter().map(|fence| (fence.clone(), String::new())));
             let stray: Vec<String> = cut.pins.iter().filter(|pin| !held.contains(pin)).cloned().collect();
             plan.stray_pins.extend((!stray.is_empty()).then(|| (path.clone(), stray)));
@@ -319,9 +323,10 @@ impl Cuts {
             let paths = PathResolver::new(path.as_str(), &manifest);
             let tables = manifest.all_sst_views().map(|table| paths.sst_path(&table.sst.id).to_string());
             cut.objects.extend(tables.map(|path| Wanted { region: id, path, tag: 0 }));
+            cut.outdated_tables = manifest.all_sst_views().filter(|it| is_outdated(it)).count() as u64;
             let parents = manifest.external_dbs().iter();
             cut.parents = parents
-                .filter_map(|it| Some((it.path.clone(), it.final_checkpoint_id?.to_string())))
+                .filter_map(|it| Some((it.path.to_string(), it.final_checkpoint_id?.to_string())))
                 .collect();
             cuts.insert(path.clone(), cut);
         }

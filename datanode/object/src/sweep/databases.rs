@@ -152,7 +152,7 @@ impl Readers {
             self.parents.as_ref().is_some_and(|parents| !parents.values().flatten().any(is_reader))
         };
         let Ok(manifest) = &database.manifest else {
-            return has_no_reader(&|parent| parent.path == database.path);
+            return has_no_reader(&|parent| parent.path.as_ref() == database.path);
         };
         manifest.iter().flat_map(VersionedManifest::checkpoints).all(|pin| {
             pin.expire_time.is_some()
@@ -229,9 +229,11 @@ async fn delete_database(node: &Node, database: &Database) -> Result<(), Error> 
     delete_objects(node, [in_folder("compacted"), in_folder("compactions")].concat()).await?;
     for parent in database.parents() {
         if let Some(pin) = parent.final_checkpoint_id
-            && read_manifest(node, *region, &parent.path).await?.is_ok_and(|manifest| manifest.is_some())
+            && read_manifest(node, *region, parent.path.as_ref())
+                .await?
+                .is_ok_and(|manifest| manifest.is_some())
         {
-            let admin = node.engines.admin(&parent.path);
+            let admin = node.engines.admin(parent.path.as_ref());
             let release = async {
                 admin.delete_checkpoint(pin).await.map_err(|error| Error::from_engine(*region, &error))
             };

@@ -1,11 +1,13 @@
 //! Buckets that earlier versions wrote must keep opening. `fixtures/layout-1` was written once by [`write_fixture`], and never changes.
+//! Neither does `fixtures/slatedb-0.18`, in which `datanode run` has left one region with a table and a log.
 
 use std::path::{Path, PathBuf};
 
+use super::backups::{back_up, restored};
 use super::*;
 
-fn fixture() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/layout-1")
+fn fixture(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures").join(name)
 }
 
 fn hashed() -> KeyRange {
@@ -16,7 +18,7 @@ fn hashed() -> KeyRange {
 #[tokio::test(start_paused = true)]
 #[ignore = "writes the fixture of a new layout"]
 async fn write_fixture() {
-    assert!(!fixture().exists(), "a fixture is never rewritten");
+    assert!(!fixture("layout-1").exists(), "a fixture is never rewritten");
     let world = World::new();
     let a = world.process().await;
     a.open(1, 1, "", "").await;
@@ -32,15 +34,15 @@ async fn write_fixture() {
     a.try_open(&request(4, 1, hashed())).await.unwrap();
     a.put(4, 1, "eve", "1").await;
     for object in world.objects("").await {
-        let file = fixture().join(object.location.as_ref());
+        let file = fixture("layout-1").join(object.location.as_ref());
         std::fs::create_dir_all(file.parent().unwrap()).unwrap();
         std::fs::write(file, world.store.get(&object.location).await.unwrap().bytes().await.unwrap())
             .unwrap();
     }
 }
 
-async fn load_fixture() -> World {
-    let files = object_store::local::LocalFileSystem::new_with_prefix(fixture()).unwrap();
+async fn load_fixture(name: &str) -> World {
+    let files = object_store::local::LocalFileSystem::new_with_prefix(fixture(name)).unwrap();
     let mut world = World::new();
     // The engine refuses a clock that is behind its data.
     world.start.0 = world.start.0.max(SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000));
@@ -53,7 +55,7 @@ async fn load_fixture() -> World {
 
 #[tokio::test(start_paused = true)]
 async fn layout_1_opens_whole() {
-    let a = load_fixture().await.process().await;
+    let a = load_fixture("layout-1").await.process().await;
     a.take_over(3, 3, ("f", "m"), 1, "f").await;
     a.open(1, 4, "", "f").await;
     a.open(2, 4, "m", "").await;
@@ -62,6 +64,31 @@ async fn layout_1_opens_whole() {
     assert_eq!(a.content(2).await, pairs([("uma", "1"), ("zoe", "2")]));
     assert_eq!(a.content(3).await, pairs([("joe", "1")]));
     assert_eq!(a.regions.get(RegionId(4), b"eve").await.unwrap().unwrap(), "1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cold_region_of_an_earlier_engine_is_rewritten_once_and_so_is_its_restored_backup() {
+    let (world, archive) = (load_fixture("slatedb-0.18").await, World::new());
+    assert_eq!(back_up(&world, &archive).await.unwrap().outdated_tables, 1);
+    let mut open = request(1, 9, KeyRange { keyspace_id: 4_860_850_905, ..range("", "") });
+    open.installation = 0x5ed6_d4c7_dc6a_a2e6;
+    for world in [restored(&archive.location(), &world).await, world] {
+        let (a, newer) = (world.process().await, World::new());
+        a.try_open(&open).await.unwrap();
+        sleep(world.options.gc_delay / 2).await;
+        assert_eq!(back_up(&world, &newer).await.unwrap().outdated_tables, 1);
+        sleep(world.options.gc_delay).await;
+        assert_eq!(back_up(&world, &newer).await.unwrap().outdated_tables, 0);
+        let table = world.last_object("db", "compacted").await;
+        sleep(world.options.gc_delay * 3).await;
+        assert_eq!(world.last_object("db", "compacted").await, table);
+
+        let b = restored(&newer.location(), &world).await.process().await;
+        b.try_open(&open).await.unwrap();
+        for process in [a, b] {
+            assert_eq!(process.content(1).await, pairs([("ada", "1"), ("bob", "1"), ("joe", "1")]));
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -98,6 +98,13 @@ pub(super) async fn backup(flags: BackupFlags) -> Result<(), CommandFailure> {
         if report.lacking().is_some() { "verified, but incomplete" } else { "complete and verified" };
     let text = format!("Backup {} is {verdict}. Copied {}.\n", describe(&report), mib(report.copied_bytes));
     print(text.as_bytes())?;
+    if report.outdated_tables > 0 {
+        eprintln!(
+            "note: an earlier SlateDB release wrote {} of its tables. The datanodes rewrite them once their regions have been \
+             open for --gc-delay. Back up again then, before the next upgrade",
+            report.outdated_tables
+        );
+    }
     if let Err(why) = record(&report, &destination, metasrv).await {
         eprintln!("note: `metactl doctor` will not know of this backup: {why}");
     }
