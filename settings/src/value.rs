@@ -4,6 +4,9 @@
 use std::str::FromStr;
 use std::time::Duration;
 
+use jiff::civil::date;
+use jiff::fmt::friendly::{SpanParser, SpanPrinter};
+
 use crate::text::{clean, is_blank};
 
 /// Parses an integer. Digits may be grouped with underscores or spaces.
@@ -38,14 +41,24 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     let text = clean(text);
     let plain: String = text.chars().map(|c| if is_blank(c) { ' ' } else { c }).collect();
     let plain = ["about ", "for "].iter().find_map(|word| plain.strip_prefix(word)).unwrap_or(&plain);
-    // Try the original case first, because `M` means months. All other units are case-insensitive.
-    let meant =
-        humantime::parse_duration(plain).or_else(|_| humantime::parse_duration(&plain.to_lowercase()));
-    meant.map_err(|_| {
+    // Elsewhere `M` means months, so it must not become minutes.
+    let has_capital_m = plain.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M");
+    let span = SpanParser::new()
+        .parse_span(plain.to_lowercase())
+        .ok()
+        .filter(|_| !has_capital_m && !plain.contains([',', ':']));
+    // Months and years count from a fixed date, so that a value always has the same length.
+    let meant = span.and_then(|span| Duration::try_from(span.to_duration(date(2001, 1, 1)).ok()?).ok());
+    meant.or((plain == "0").then_some(Duration::ZERO)).ok_or_else(|| {
         let is_number = !text.is_empty() && text.chars().all(|c| c.is_ascii_digit());
         let hint = if is_number { format!(": write {text}s for seconds") } else { String::new() };
         format!("must be a duration with its unit, such as 5s, 500ms or 1m{hint}")
     })
+}
+
+/// Formats a duration exactly, as in `1m 30s`. [`duration`] reads it back.
+pub fn format_duration(duration: Duration) -> String {
+    SpanPrinter::new().unsigned_duration_to_string(&duration)
 }
 
 /// Parses a size in bytes, such as `1500`, `10GiB` or `1.5 MB`. A fraction of a byte is rounded down.
@@ -225,6 +238,12 @@ mod tests {
     fn durations_have_a_unit() {
         for written in ["1500ms", "1s 500ms", "1.5s", "1.5 s", "1500 MS", "1500\u{a0}ms\r", "'1500ms'"] {
             assert_eq!(duration(written), Ok(Duration::from_millis(1500)), "{written:?}");
+        }
+        for (written, hours) in [("0", 0), ("7d", 168), ("1day 2h", 26), ("2 Weeks", 336), ("1y", 8_760)] {
+            assert_eq!(duration(written), Ok(Duration::from_hours(hours)), "{written}");
+        }
+        for ambiguous in ["5M", "1,500s", "1:30:00", "1h ago", "-1s"] {
+            assert!(duration(ambiguous).is_err(), "{ambiguous}");
         }
         assert!(duration("5").unwrap_err().ends_with("write 5s for seconds"));
         for wrong in ["", "s", "1,5s", "soon", "-1s"] {

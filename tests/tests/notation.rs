@@ -75,7 +75,7 @@ proptest! {
         prop_assert_eq!(format_estimate(parsed_millis(&estimate)), estimate);
         let remaining = format_remaining(Timestamp(ms + 1), 0);
         prop_assert_eq!(format_remaining(Timestamp(parsed_millis(&remaining)), 0), remaining);
-        prop_assert_eq!(parsed_millis(&humantime::format_duration(Duration::from_millis(ms)).to_string()), ms);
+        prop_assert_eq!(parsed_millis(&value::format_duration(Duration::from_millis(ms))), ms);
     }
 
     #[test]
@@ -92,8 +92,8 @@ proptest! {
         quarter_hours in -48_i32..=56,
     ) {
         use metasrv_report::text::time;
-        let zone = chrono::FixedOffset::east_opt(quarter_hours * 900).unwrap();
-        let now = chrono::DateTime::from_timestamp_millis(now_ms.try_into().unwrap()).unwrap().with_timezone(&zone);
+        let zone = jiff::tz::Offset::from_seconds(quarter_hours * 900).unwrap().to_time_zone();
+        let now = jiff::Timestamp::from_millisecond(now_ms.try_into().unwrap()).unwrap().to_zoned_datetime(zone);
         let parsed = |text: &str| time::parse(text, &now).unwrap_or_else(|why| panic!("{text}: {why}")).at_ms;
         let at_ms = if is_future { now_ms + distance } else { now_ms - distance };
         prop_assert_eq!(parsed(&time::format(at_ms, true, &now).unwrap()), at_ms);

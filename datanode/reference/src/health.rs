@@ -104,7 +104,7 @@ pub async fn probe(options: &HealthOptions) -> Result<String, String> {
         Ok(Err(why)) => Err(explain_failure(&dialer, addr, &why).await),
         Err(_) => Err(format!(
             "{addr} did not respond within {}. Check whether the datanode is paused or overloaded",
-            humantime::format_duration(options.timeout)
+            value::format_duration(options.timeout)
         )),
     }
 }

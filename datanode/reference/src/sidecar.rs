@@ -137,7 +137,7 @@ pub struct Settings {
 fn timeout(least: Duration) -> impl Fn(&str) -> Result<Duration, String> {
     move |text| {
         let timeout = Some(value::duration(text)?).filter(|it| (least..=MAX_TIMEOUT).contains(it));
-        timeout.ok_or_else(|| format!("must be from {} to 24h", humantime::format_duration(least)))
+        timeout.ok_or_else(|| format!("must be from {} to 24h", value::format_duration(least)))
     }
 }
 

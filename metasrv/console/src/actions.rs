@@ -320,7 +320,7 @@ impl Action {
 
 /// Formats milliseconds as a duration that `metactl` accepts for `--for`.
 fn format_millis(ms: u64) -> String {
-    humantime::format_duration(Duration::from_millis(ms)).to_string().replace(' ', "")
+    value::format_duration(Duration::from_millis(ms)).replace(' ', "")
 }
 
 /// Parses a duration as `metactl` does, such as `10m`, into milliseconds.

@@ -74,10 +74,10 @@ impl Query {
     pub fn time(&self, name: &str) -> Result<Option<u64>, Error> {
         let parse = |text: &str| {
             // An unescaped `+` in the UTC offset is decoded as a space.
-            let exact = chrono::DateTime::parse_from_rfc3339(&text.replace(' ', "+")).ok();
-            match exact.and_then(|exact| u64::try_from(exact.timestamp_millis()).ok()) {
+            let exact = text.replace(' ', "+").parse::<jiff::Timestamp>().ok();
+            match exact.and_then(|exact| u64::try_from(exact.as_millisecond()).ok()) {
                 Some(ms) => Ok(ms),
-                None => time::parse(text, &chrono::Utc::now())
+                None => time::parse(text, &jiff::Timestamp::now().to_zoned_datetime(jiff::tz::TimeZone::UTC))
                     .map(|parsed| parsed.at_ms)
                     .map_err(|why| Error::invalid_value(name, text, "time", &why)),
             }

@@ -78,7 +78,7 @@ pub async fn collect(
                 Ok(replica.metrics.clone()),
             )?;
         }
-        print_stderr(&format!("waiting for {}", humantime::format_duration(period)));
+        print_stderr(&format!("waiting for {}", metasrv_settings::value::format_duration(period)));
         tokio::time::sleep(period).await;
     }
     let json_session = &json_session.with_new_deadline();

@@ -208,7 +208,7 @@ impl Session {
 
     /// Returns the command's total time limit, formatted for messages.
     pub fn limit(&self) -> impl std::fmt::Display {
-        humantime::format_duration(self.limit)
+        metasrv_settings::value::format_duration(self.limit)
     }
 
     /// Runs a request that changes the cluster. On Ctrl-C or a lost response, fails with `advice`, because

@@ -124,8 +124,8 @@ impl Cluster {
             ("--grpc-addr", format!("127.0.0.1:{grpc}")),
             ("--http-addr", format!("127.0.0.1:{http}")),
             ("--initial-fencing", if fencing { "on" } else { "off" }.to_owned()),
-            ("--balance-delay", humantime::format_duration(BALANCE_DELAY).to_string()),
-            ("--sharding-round", humantime::format_duration(PLANNER_ROUND).to_string()),
+            ("--balance-delay", metasrv_settings::value::format_duration(BALANCE_DELAY)),
+            ("--sharding-round", metasrv_settings::value::format_duration(PLANNER_ROUND)),
         ]));
         arguments.extend_from_slice(store);
         arguments.extend(self.tls_flags("", "replica"));

@@ -120,7 +120,7 @@ impl Registry {
                 DataRetention::Kept => {
                     // The registry directory now outlives all playgrounds. It may never have had the marker.
                     let _ = std::fs::remove_file(self.dir.join(MARKER));
-                    let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
+                    let now = format!("{:.0}", jiff::Timestamp::now());
                     self.dir.join(format!("kept-{}-{pid}", now.replace(':', "-")))
                 }
             };

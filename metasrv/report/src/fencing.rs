@@ -61,7 +61,7 @@ impl FencingRow {
 pub fn describe_gain(lease_ms: u64) -> String {
     let lease = match lease_ms {
         0 => "a whole lease".to_owned(),
-        ms => humantime::format_duration(Duration::from_millis(ms)).to_string(),
+        ms => metasrv_settings::value::format_duration(Duration::from_millis(ms)),
     };
     format!(
         "A storage fences. In fencing mode, the regions of its crashed datanodes would move at once \

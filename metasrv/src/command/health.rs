@@ -59,7 +59,7 @@ pub async fn run(arguments: Arguments) -> ExitCode {
     let path = if arguments.ready { "/readyz?verbose" } else { "/livez" };
     let answer = match tokio::time::timeout(arguments.timeout, probe(addr, path, tls)).await {
         Ok(answer) => answer,
-        Err(_) => Err(format!("no response within {}", humantime::format_duration(arguments.timeout))),
+        Err(_) => Err(format!("no response within {}", value::format_duration(arguments.timeout))),
     };
     match answer {
         Ok((StatusCode::OK, body)) => {

@@ -265,7 +265,7 @@ async fn orderly_stop_figures(server: &S3Server, size: Size, figures: &mut Figur
 }
 
 async fn large_region(server: &S3Server, size: Size, figures: &mut Figures) -> Result<(), String> {
-    let gc_delay = humantime::format_duration(size.gc_delay).to_string();
+    let gc_delay = format!("{:?}", size.gc_delay);
     let mut setup = Setup::start(server, "large", &[("--gc-delay", &gc_delay)]).await;
     disable_balancing(&setup).await?;
     let large = setup.keyspace("large", []).await?;

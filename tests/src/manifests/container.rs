@@ -146,7 +146,8 @@ pub fn ending(program: &str) -> Duration {
     let default_of = |path: &str, flag: &str| {
         let text = std::fs::read_to_string(top().join(path)).expect("a source file");
         let setting = text.split(&format!("\"{flag}\"")).nth(1).and_then(|rest| rest.split("Some(\"").nth(1));
-        let default = setting.and_then(|rest| humantime::parse_duration(rest.split('"').next()?).ok());
+        let default =
+            setting.and_then(|rest| metasrv_settings::value::duration(rest.split('"').next()?).ok());
         default.unwrap_or_else(|| panic!("{path} has no default of {flag} any more"))
     };
     match program {

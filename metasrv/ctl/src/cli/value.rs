@@ -6,8 +6,8 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use chrono::Local;
 use clap::builder::{OsStringValueParser, TypedValueParser};
+use jiff::ZonedDateTime;
 use metasrv_client::parse_address;
 use metasrv_settings::path::expand_home;
 pub use metasrv_settings::value::node_id as parse_node_id;
@@ -121,7 +121,7 @@ pub fn parse_age(text: &str) -> Result<Duration, String> {
 /// Parses an absolute or relative time into milliseconds since 1970. If the time has no offset and its zone
 /// may surprise, prints on stderr how it was interpreted.
 pub fn parse_time(text: &str) -> Result<u64, String> {
-    let time = metasrv_report::text::time::parse(text, &Local::now())?;
+    let time = metasrv_report::text::time::parse(text, &ZonedDateTime::now())?;
     if let Some(note) = &time.note {
         print_stderr(note);
     }

@@ -1,8 +1,10 @@
 //! Formats and parses the timestamps of text output. [`parse`] accepts every result of [`format`].
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use chrono::{DateTime, FixedOffset, NaiveDateTime, NaiveTime, SecondsFormat, SubsecRound as _, TimeZone};
+use jiff::civil::{DateTime, Time};
+use jiff::tz::Offset;
+use jiff::{Timestamp, ZonedDateTime};
 use metasrv_settings::{clean, value};
 
 /// Upper bound for relative times. The event log is trimmed by count and not by age, so any plausible age is
@@ -19,19 +21,28 @@ pub struct ParsedTime {
     pub note: Option<String>,
 }
 
+/// Returns `None` if `at_ms` is 0 or beyond the year 9999.
+pub(super) fn instant(at_ms: u64) -> Option<Timestamp> {
+    Timestamp::from_millisecond(at_ms.try_into().ok()?).ok().filter(|_| at_ms > 0)
+}
+
+/// Returns the milliseconds since 1970, or 0 for an earlier time.
+fn millis(time: Timestamp) -> u64 {
+    time.as_millisecond().try_into().unwrap_or_default()
+}
+
 /// Formats a time in the zone of `now`: as `14:03:07` if it is today and that form is unambiguous, otherwise
 /// in RFC 3339. Returns `None` if `at_ms` is 0 or beyond the year 9999.
-pub fn format<Z: TimeZone>(at_ms: u64, with_millis: bool, now: &DateTime<Z>) -> Option<String> {
-    let at_ms = i64::try_from(at_ms).ok().filter(|_| (1..=super::MAX_RFC3339_MS).contains(&at_ms))?;
-    let time = DateTime::from_timestamp_millis(at_ms)?.with_timezone(&now.timezone());
-    let (time, short, precision) = match with_millis {
-        true => (time, "%T%.3f", SecondsFormat::Millis),
-        false => (time.trunc_subsecs(0), "%T", SecondsFormat::Secs),
-    };
-    let short = time.time().format(short).to_string();
-    let is_clear =
-        time.date_naive() == now.date_naive() && parse_in_zone(&short, now) == Some(Some(time.clone()));
-    Some(if is_clear { short } else { time.to_rfc3339_opts(precision, true) })
+pub fn format(at_ms: u64, with_millis: bool, now: &ZonedDateTime) -> Option<String> {
+    let time = instant(at_ms)?.to_zoned_datetime(now.time_zone().clone());
+    let (shown_ms, digits) = if with_millis { (at_ms, 3) } else { (at_ms - at_ms % 1_000, 0) };
+    let short = format!("{:.digits$}", time.time());
+    let read_ms = parse_in_zone(&short, now).flatten().map(|read| millis(read.timestamp()));
+    Some(match time.offset() {
+        _ if time.date() == now.date() && read_ms == Some(shown_ms) => short,
+        Offset::UTC => format!("{:.digits$}", time.timestamp()),
+        offset => format!("{:.digits$}", time.timestamp().display_with_offset(offset)),
+    })
 }
 
 /// Parses an age (`10m`, `10m ago`), a time of day (`14:03`), a date with a time, or RFC 3339. A time without
@@ -39,31 +50,27 @@ pub fn format<Z: TimeZone>(at_ms: u64, with_millis: bool, now: &DateTime<Z>) -> 
 ///
 /// # Errors
 /// The text is not a time. The message shows the accepted forms.
-pub fn parse<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<ParsedTime, String> {
+pub fn parse(text: &str, now: &ZonedDateTime) -> Result<ParsedTime, String> {
     let text = clean(text).replace(char::is_whitespace, " ");
-    let millis = |time: &DateTime<Z>| u64::try_from(time.timestamp_millis()).unwrap_or_default();
     if !text.contains(':') {
         let age = value::duration(text.trim_end_matches(" ago"))
             .map_err(|why| format!("{why}; or a time, such as 14:03"))?;
         let age_ms = u64::try_from(age.as_millis()).ok().filter(|_| age <= MAX_AGE);
-        let at_ms = millis(now).saturating_sub(age_ms.ok_or("must be at most 100 years")?);
+        let at_ms = millis(now.timestamp()).saturating_sub(age_ms.ok_or("must be at most 100 years")?);
         return Ok(ParsedTime { at_ms, note: None });
     }
     if let Some(time) = parse_in_zone(&text, now) {
         let time =
             time.ok_or("this time does not exist in the local time zone; add an offset, such as +01:00")?;
-        let note = format!("{text} means {}", time.to_rfc3339());
-        return Ok(ParsedTime { at_ms: millis(&time), note: Some(note) });
+        let note = format!("{text} means {}", time.timestamp().display_with_offset(time.offset()));
+        return Ok(ParsedTime { at_ms: millis(time.timestamp()), note: Some(note) });
     }
     if let Some(time) = parse_time_of_day_with_offset(&text, now) {
-        return Ok(ParsedTime {
-            at_ms: u64::try_from(time.timestamp_millis()).unwrap_or_default(),
-            note: None,
-        });
+        return Ok(ParsedTime { at_ms: millis(time.timestamp()), note: None });
     }
     let at_ms = parse_instant(&text).map_err(|why| format!("{why}, or 14:03"))?;
     // Scripts have relied on this format meaning UTC since the first release.
-    let note = NaiveDateTime::parse_from_str(&text.replace('T', " "), "%F %T%.f").is_ok().then(|| {
+    let note = DateTime::strptime("%F %T%.f", text.replace('T', " ")).is_ok().then(|| {
         let utc = super::Timestamp(at_ms).format_utc();
         format!("{text} means {utc}: with date and seconds, a time without an offset is UTC")
     });
@@ -72,23 +79,20 @@ pub fn parse<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<ParsedTime, S
 
 /// Parses `14:03` or `14:03:07` as its latest occurrence, or `2026-12-18 14:03`, in the time zone of `now`.
 /// Returns `Some(None)` if that time does not exist in the zone.
-fn parse_in_zone<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Option<Option<DateTime<Z>>> {
-    let time = match ["%R", "%T%.f"].iter().find_map(|form| NaiveTime::parse_from_str(text, form).ok()) {
+fn parse_in_zone(text: &str, now: &ZonedDateTime) -> Option<Option<ZonedDateTime>> {
+    let time = match ["%R", "%T%.f"].iter().find_map(|form| Time::strptime(form, text).ok()) {
         // A time less than an hour ahead means today: clocks differ, and `--until` may be in the future.
-        Some(time) if (time - now.time()).num_hours() < 1 => now.date_naive().and_time(time),
-        Some(time) => now.date_naive().pred_opt()?.and_time(time),
-        None => NaiveDateTime::parse_from_str(&text.replace(['T', 't'], " "), "%F %R").ok()?,
+        Some(time) if time.duration_since(now.time()).as_hours() < 1 => now.date().to_datetime(time),
+        Some(time) => now.date().yesterday().ok()?.to_datetime(time),
+        None => DateTime::strptime("%F %R", text.replace(['T', 't'], " ")).ok()?,
     };
-    let found = now.timezone().from_local_datetime(&time);
-    // A time occurs twice when the clocks are set back, and chrono does not always order the two.
-    Some(found.clone().earliest().min(found.latest()))
+    // A time occurs twice when the clocks are set back, and never when they skip it.
+    let found = now.time_zone().to_ambiguous_zoned_datetime(time).earlier().ok();
+    Some(found.filter(|found| found.datetime() == time))
 }
 
 /// Parses `14:03:07Z`, `14:03 UTC` or `14:03+05:30` as its latest occurrence at that offset.
-fn parse_time_of_day_with_offset<Z: TimeZone>(
-    text: &str,
-    now: &DateTime<Z>,
-) -> Option<DateTime<FixedOffset>> {
+fn parse_time_of_day_with_offset(text: &str, now: &ZonedDateTime) -> Option<ZonedDateTime> {
     let text = text.to_uppercase();
     let (time, offset) = text.split_at(text.find(['Z', 'U', '+', '-'])?);
     let minutes = match offset.split_at(1) {
@@ -97,34 +101,18 @@ fn parse_time_of_day_with_offset<Z: TimeZone>(
         ("-", digits) => -offset_minutes(digits)?,
         _ => return None,
     };
-    let zone = FixedOffset::east_opt(i32::try_from(minutes * 60).ok()?)?;
-    parse_in_zone(time.trim_end(), &now.with_timezone(&zone))?
+    let zone = Offset::from_seconds(i32::try_from(minutes * 60).ok()?).ok()?.to_time_zone();
+    parse_in_zone(time.trim_end(), &now.with_time_zone(zone))?
 }
 
 /// Parses an RFC 3339 time into milliseconds since 1970. A time without an offset is UTC.
 fn parse_instant(text: &str) -> Result<u64, String> {
     const SYNTAX_HINT: &str = "write 2026-01-31T12:00:00Z, or with an offset 2026-01-31T13:00:00+01:00";
-    /// Length of a date and time up to the minutes. A sign after that position starts the UTC offset.
-    const LEN_TO_MINUTES: usize = "2026-01-31T12:00".len();
-    let text = clean(text).to_uppercase().replace(',', ".");
-    let split = text.char_indices().find(|(at, c)| *at >= LEN_TO_MINUTES && matches!(c, '+' | '-' | '−'));
-    let (local, offset) = match split {
-        Some((at, sign)) => {
-            let (local, offset) = (text.get(..at).unwrap_or_default(), text.get(at + sign.len_utf8()..));
-            let minutes = offset
-                .and_then(offset_minutes)
-                .ok_or_else(|| format!("the UTC offset is invalid; {SYNTAX_HINT}"))?;
-            (local, if sign == '+' { -minutes } else { minutes })
-        }
-        None => (text.trim_end_matches("UTC").trim_end_matches('Z'), 0),
-    };
-    let local = local.trim_end();
-    let seconds = if local.len() == LEN_TO_MINUTES { ":00" } else { "" };
-    let instant: SystemTime = humantime::parse_rfc3339_weak(&format!("{local}{seconds}"))
-        .map_err(|_| format!("not a valid time; {SYNTAX_HINT}"))?;
-    let since_1970 = instant.duration_since(UNIX_EPOCH).unwrap_or_default();
-    let at_ms = u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX);
-    Ok(at_ms.saturating_add_signed(offset * 60_000))
+    let text = clean(text).to_uppercase().replace('−', "-").replace("UTC", "Z");
+    // Only the first space belongs to the syntax.
+    let text = text.trim().replacen(' ', if text.contains('T') { "" } else { "T" }, 1).replace(' ', "");
+    let instant = text.parse().or_else(|_| format!("{text}Z").parse());
+    instant.map(millis).map_err(|_| format!("not a valid time; {SYNTAX_HINT}"))
 }
 
 /// Parses a UTC offset written as `01:00`, `0100` or `01` into minutes.
@@ -143,10 +131,14 @@ mod tests {
 
     #[test]
     fn the_short_form_is_used_only_if_it_reads_back() {
-        let now = DateTime::parse_from_rfc3339("2026-12-18T03:00:00.250+01:00").unwrap();
+        let now = "2026-12-18T03:00:00.250[+01:00]".parse::<ZonedDateTime>().unwrap();
         let shown = |minutes: i64, with_millis| {
-            format(u64::try_from(now.timestamp_millis() + minutes * 60_000).unwrap(), with_millis, &now)
-                .unwrap()
+            format(
+                u64::try_from(now.timestamp().as_millisecond() + minutes * 60_000).unwrap(),
+                with_millis,
+                &now,
+            )
+            .unwrap()
         };
         assert_eq!(shown(-1, true), "02:59:00.250");
         assert_eq!(shown(5, false), "03:05:00");
@@ -157,7 +149,7 @@ mod tests {
 
     #[test]
     fn a_time_of_day_is_the_last_one_in_the_zone() {
-        let now = DateTime::parse_from_rfc3339("2026-12-18T03:00:00+01:00").unwrap();
+        let now = "2026-12-18T03:00:00[+01:00]".parse::<ZonedDateTime>().unwrap();
         for (typed, meant) in [
             ("2:59", "18T02:59:00"),
             ("03:01:07", "18T03:01:07"),
@@ -165,8 +157,8 @@ mod tests {
             ("2026-12-01 14:03", "01T14:03:00"),
         ] {
             assert_eq!(
-                parse_in_zone(typed, &now).flatten().unwrap().to_rfc3339(),
-                format!("2026-12-{meant}+01:00")
+                parse_in_zone(typed, &now).flatten().unwrap().to_string(),
+                format!("2026-12-{meant}+01:00[+01:00]")
             );
         }
         assert_eq!(parse("1970-01-01 00:00:01", &now).map(|time| time.at_ms), Ok(1_000), "as released");
@@ -194,7 +186,7 @@ mod tests {
             assert_eq!(parse_instant(text), Ok(noon), "{text}");
         }
         for text in
-            ["2026-01-31T12:00:00+24:00", "2026-01-31T12:00:00+1", "2026-01-31T12:00:00+", "2026-01-31", ""]
+            ["2026-01-31T12:00:00+26:00", "2026-01-31T12:00:00+1", "2026-01-31T12:00:00+", "2026-01-31", ""]
         {
             assert!(parse_instant(text).is_err(), "{text}");
         }

@@ -114,7 +114,7 @@ pub fn respond(
         })))
     });
     let mut response = Response::new(Body::new(StreamBody::new(frames)));
-    let date = chrono::Utc::now().format("%a, %d %b %Y %T GMT").to_string().parse().ok();
+    let date = jiff::Timestamp::now().strftime("%a, %d %b %Y %T GMT").to_string().parse().ok();
     for (name, mut value) in
         [(CONTENT_TYPE, GRPC_CONTENT_TYPE)].into_iter().chain(date.map(|date| (DATE, date)))
     {

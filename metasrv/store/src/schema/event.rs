@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use jiff::fmt::friendly::{Spacing, SpanPrinter};
 use metasrv_base::actor::Actor;
 use metasrv_base::event_kind::EventKind;
 use metasrv_base::format::{format_count, sharding_mode_name};
@@ -379,7 +380,7 @@ pub fn new_event(kind: EventKind, why: &str) -> StoredEvent {
 
 fn reason_with_duration(time: Duration, why: &str) -> String {
     // Without its spaces, the duration is one word that `--for` accepts.
-    let lasts = humantime::format_duration(time).to_string().replace(' ', "");
+    let lasts = SpanPrinter::new().spacing(Spacing::None).unsigned_duration_to_string(&time);
     if time.is_zero() { why.to_owned() } else { format!("for {lasts}{}", reason_suffix(why)) }
 }
 

@@ -22,8 +22,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
+use jiff::Timestamp;
 use metasrv_base::durable;
 use ring::digest::{Context, SHA256};
 use tempfile::NamedTempFile;
@@ -91,10 +92,10 @@ pub fn encode(snapshot: &Snapshot) -> (Vec<u8>, Digest) {
         high_water_marks: seen,
         counts,
     } = &snapshot.header;
-    let taken_at = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(*taken_at_ms));
+    let taken_at = Timestamp::from_millisecond(taken_at_ms.cast_signed()).unwrap_or_default();
     let mut head = format!(
         "{FORMAT}\nprefix: {prefix}\ninstallation: {installation:016x}\nsource: {source}\nrevision: {revision}\n\
-         taken-at: {taken_at}\ntaken-by: {taken_by}\nhighest-term: {}\nhighest-epoch: {}\nlast-region-id: {}\n",
+         taken-at: {taken_at:.3}\ntaken-by: {taken_by}\nhighest-term: {}\nhighest-epoch: {}\nlast-region-id: {}\n",
         seen.term, seen.epoch, seen.region
     );
     for (part, count) in counts {
@@ -292,10 +293,10 @@ impl HeaderLines<'_> {
         let counted = self.0.keys().filter_map(|name| Some((*name, name.strip_prefix(COUNT_PREFIX)?)));
         let counts = counted.map(|(name, part)| Ok((part.to_owned(), self.number(name)?)));
         let (installation, taken_at) = (self.text("installation")?, self.text("taken-at")?);
-        let taken_at: SystemTime = humantime::parse_rfc3339(taken_at).map_err(|error| {
+        let taken_at = taken_at.parse::<Timestamp>().map_err(|error| {
             format!("the file is damaged: taken-at in the header is {taken_at:?}: {error}")
         })?;
-        let taken_at = taken_at.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let taken_at = Duration::try_from(taken_at.as_duration()).unwrap_or_default();
         Ok(Header {
             prefix: self.text("prefix")?.to_owned(),
             installation: u64::from_str_radix(installation, 16).map_err(|_| {

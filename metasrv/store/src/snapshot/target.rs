@@ -113,11 +113,10 @@ fn route_with_epoch(key: &str, value: &[u8], epoch: u64, served: Option<&ServedR
 
 fn restore_event(snapshot: &Snapshot, floors: &RestoreFloors, procedures: u64, reason: &str) -> StoredEvent {
     let header = &snapshot.header;
-    let taken = std::time::UNIX_EPOCH + std::time::Duration::from_millis(header.taken_at_ms);
+    let taken = jiff::Timestamp::from_millisecond(header.taken_at_ms.cast_signed()).unwrap_or_default();
     let why = format!(
-        "snapshot of {} at revision {}: regions now have epoch {}, terms continue above {} and region \
+        "snapshot of {taken:.0} at revision {}: regions now have epoch {}, terms continue above {} and region \
          ids above {}; procedures left out: {procedures}{}{reason}",
-        humantime::format_rfc3339_seconds(taken),
         header.revision,
         floors.epoch,
         floors.term,

@@ -55,7 +55,9 @@ pub async fn labelled(kind: &[&str], project: &str) -> Result<Vec<String>, Strin
 /// The engine does not say it.
 pub async fn ended_at(container: &str) -> Result<SystemTime, String> {
     let said = docker(["container", "inspect", "--format", "{{.State.FinishedAt}}", container]).await?;
-    humantime::parse_rfc3339(&said).map_err(|error| format!("{said:?}: {error}"))
+    said.parse::<jiff::Timestamp>()
+        .and_then(SystemTime::try_from)
+        .map_err(|error| format!("{said:?}: {error}"))
 }
 
 fn line(command: &std::process::Command) -> String {

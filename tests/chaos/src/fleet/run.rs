@@ -67,8 +67,7 @@ async fn start(
     order: &Order<FleetFault>,
 ) -> Result<(Fleet, Option<Fleet>), String> {
     let (scale, flags) = (order.scale(), [("sharding-round", ROUND), ("balance-delay", BALANCE_DELAY)]);
-    let replica_arguments =
-        flags.map(|(flag, value)| format!("--{flag}={}", humantime::format_duration(value))).into();
+    let replica_arguments = flags.map(|(flag, value)| format!("--{flag}={value:?}")).into();
     let setup = Setup {
         storage,
         datanodes: scale.nodes,

@@ -248,7 +248,10 @@ impl World {
 
     /// Writes a file beside the logs. Its first line relates the recorded times to the wall clock.
     pub fn save(&self, name: &str, lines: impl IntoIterator<Item = String>) {
-        let header = format!("# seconds since {}\n", humantime::format_rfc3339_micros(self.started_at));
+        let header = format!(
+            "# seconds since {:.6}\n",
+            jiff::Timestamp::try_from(self.started_at).unwrap_or_default()
+        );
         let (path, text) =
             (self.directory().join(name), lines.into_iter().fold(header, |text, line| text + &line + "\n"));
         let written =
