@@ -38,7 +38,7 @@ const REQUESTS: &[&[u8]] = &[
     b"/rooms/a%2Fb/join",
     b"/rooms/a%2fb",
     b"/rooms/a%5Cb",
-    b"/rooms/a;v=1",
+    b"/rooms/a%3Bv=1",
     b"/rooms/a.json",
     b"/rooms/a%00b",
     b"/rooms/%2541",
@@ -178,8 +178,9 @@ async fn every_request_keeps_its_key_and_place() {
         let hash = describe(send(hashed, request).await, |place| format!("hash {place}"));
         places.insert(format!("GET {} => {key}, {hash}", request.escape_ascii()));
     }
-    let released: BTreeSet<String> =
-        include_str!("../compat/6167c3c/lists/places.txt").lines().map(str::to_owned).collect();
+    // A bare `;` is refused now, and its escaped form has the same key.
+    let released = include_str!("../compat/6167c3c/lists/places.txt").replace("/a;v=1 ", "/a%3Bv=1 ");
+    let released: BTreeSet<String> = released.lines().map(str::to_owned).collect();
     let changed: Vec<&String> = released.symmetric_difference(&places).collect();
     assert!(changed.is_empty(), "these lines differ from places.txt: {changed:#?}");
 }

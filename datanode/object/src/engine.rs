@@ -37,6 +37,9 @@ pub(crate) const BLOCK_SIZE: SstBlockSize = SstBlockSize::Block16Kib;
 const FLUSH_BYTES: u64 = 16 << 20;
 const FLUSH_LOG_OBJECTS: u64 = 64;
 
+/// Each open flushes the log up to its own fence. This many of those fences are told apart from flushed writes.
+const FLUSHED_FENCES: u64 = 16;
+
 /// At this number of level-0 tables, flushes wait for a compaction.
 pub(crate) const MAX_L0_TABLES: usize = 64;
 
@@ -75,6 +78,8 @@ pub(crate) struct Tail {
     pub manifest: VersionedManifest,
     /// In ascending order, and without a gap.
     pub logs: Vec<ObjectMeta>,
+    /// As [`Head::last_log`].
+    last_log: u64,
 }
 
 /// What an opener reads from a database before it claims the region.
@@ -162,13 +167,8 @@ impl Engines {
 
     /// Reads the head of a database. Fails as [`Engines::tail`] does.
     pub async fn head(&self, region: RegionId, path: &str) -> Result<Head, Error> {
-        let Tail { manifest, logs } = self.tail(region, path).await?;
-        // The empty objects are fences.
-        let written = logs.iter().rfind(|log| log.size > 0).and_then(|log| number(&log.location));
-        Ok(Head {
-            writer_epoch: manifest.writer_epoch(),
-            last_log: written.unwrap_or(manifest.replay_after_wal_id()),
-        })
+        let Tail { manifest, last_log, .. } = self.tail(region, path).await?;
+        Ok(Head { writer_epoch: manifest.writer_epoch(), last_log })
     }
 
     /// Reads the end of a database. Fails if the database is gone, or its log has a gap or a cut object.
@@ -189,7 +189,8 @@ impl Engines {
                 .map_err(|error| Error::from_engine(region, &error))?;
             let Some(manifest) = manifest else { continue };
             let flushed = manifest.replay_after_wal_id();
-            let logs = self.list_numbered(path, "wal", flushed).await?;
+            let mut older = self.list_numbered(path, "wal", flushed.saturating_sub(FLUSHED_FENCES)).await?;
+            let logs = older.split_off(&(flushed + 1));
             let finding = match (flushed + 1..).zip(logs.keys()).find(|(expected, found)| expected != *found)
             {
                 Some((gap, _)) => {
@@ -215,7 +216,12 @@ impl Engines {
                 }
             };
             let Some((number, what)) = finding else {
-                return Ok(Tail { manifest, logs: logs.into_values().collect() });
+                // The empty objects are fences, which are never collected.
+                let is_fence =
+                    |number: &u64| logs.get(number).or(older.get(number)).is_some_and(|log| log.size == 0);
+                let last_log =
+                    (0..=flushed + logs.len() as u64).rfind(|number| !is_fence(number)).unwrap_or(0);
+                return Ok(Tail { manifest, logs: logs.into_values().collect(), last_log });
             };
             if listed.replace((newest, number)) == Some((newest, number)) {
                 return Err(missing(format!("{path}/wal/{number:020}.sst {what}")));
@@ -346,7 +352,7 @@ impl Engine {
     }
 
     /// Whether the memtable still has writes that were replayed from the log.
-    pub fn has_replayed(&self) -> bool {
+    fn has_replayed(&self) -> bool {
         self.replayed_seq > self.status.borrow().current_manifest.last_l0_seq()
     }
 

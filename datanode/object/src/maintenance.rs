@@ -176,10 +176,7 @@ fn due_jobs(node: &Node, region: &Region) -> [Option<Job>; 2] {
     let activity = engine.activity();
     let is_large =
         activity.unflushed_bytes >= IDLE_FLUSH_BYTES || activity.unflushed_deletes >= IDLE_FLUSH_DELETES;
-    // A replayed log is not counted, so it is flushed once.
-    if (is_large && activity.last_write.elapsed() >= IDLE)
-        || (schedule.survey.is_none() && engine.has_replayed())
-    {
+    if is_large && activity.last_write.elapsed() >= IDLE {
         engine.start_flush();
     }
     let compaction = engine.with_manifest(|manifest| {

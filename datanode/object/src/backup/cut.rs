@@ -308,7 +308,7 @@ impl Cuts {
     ) -> Result<Result<BTreeMap<String, DatabaseCut>, String>, Error> {
         let mut cuts = BTreeMap::new();
         for path in record.databases().filter(|path| !record.abandoned.contains(path)) {
-            let Tail { manifest, logs } = match self.within_limit(|| self.engines.tail(id, path)).await {
+            let Tail { manifest, logs, .. } = match self.within_limit(|| self.engines.tail(id, path)).await {
                 Err(Error::Missing { why, .. }) => return Ok(Err(why)),
                 tail => tail?,
             };

@@ -108,7 +108,7 @@ async fn an_open_after_a_close_and_reads() {
         a.compact(1).await;
         a.put(1, 1, "last", "v").await;
         a.regions.close(RegionId(1)).await.unwrap();
-        costs(&b, "open after a close", (15, 24), b.open(1, 2, "", "")).await;
+        costs(&b, "open after a close", (16, 24), b.open(1, 2, "", "")).await;
         let strict_read = async || {
             assert_eq!(b.regions.get(RegionId(1), b"k00050").await.unwrap().unwrap().len(), bytes);
             assert_eq!(b.regions.newest_epoch(RegionId(1)).await, Ok(Epoch(2)));
@@ -119,14 +119,14 @@ async fn an_open_after_a_close_and_reads() {
         b.put(1, 2, "last", "w").await;
         c.regions.open(RegionId(1), datanode::OpenOptions::candidate(Epoch(2))).await.unwrap();
         b.regions.flush(RegionId(1)).await.unwrap();
-        costs(&c, "upgrade of a candidate", (11, 20), c.open(1, 3, "", "")).await;
+        costs(&c, "upgrade of a candidate", (12, 20), c.open(1, 3, "", "")).await;
 
         c.put(1, 3, "last", "x").await;
         c.regions.flush(RegionId(1)).await.unwrap();
         b.regions.open(RegionId(1), datanode::OpenOptions::candidate(Epoch(3))).await.unwrap();
         sleep(Duration::from_secs(60)).await;
         b.regions.read_up_to(RegionId(1), None).await.unwrap();
-        costs(&b, "migration to a follower", (11, 20), b.open(1, 4, "", "")).await;
+        costs(&b, "migration to a follower", (12, 20), b.open(1, 4, "", "")).await;
     }
 }
 
@@ -140,7 +140,7 @@ async fn an_open_after_a_crash() {
         a.put(1, 1, &number.to_string(), "v").await;
     }
     a.crash();
-    costs(&b, "open after a crash", (22, 159), b.open(1, 2, "", "")).await;
+    costs(&b, "open after a crash", (23, 159), b.open(1, 2, "", "")).await;
     assert_eq!(b.content(1).await.len(), 63);
 }
 

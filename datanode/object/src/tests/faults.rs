@@ -198,6 +198,13 @@ async fn a_cut_log_object_is_never_taken_for_a_fence() {
     let original = World::new();
     for (epoch, keys) in [(1, ["a", "b"]), (2, ["c", "d"])] {
         let process = original.process().await;
+        // The flush of the replayed log never ends.
+        process.store.set_hook(async |request| {
+            if request.path.contains("/compacted/") {
+                std::future::pending::<()>().await;
+            }
+            Verdict::Pass
+        });
         process.open(1, epoch, "", "").await;
         for key in keys {
             process.put(1, epoch, key, "1").await;

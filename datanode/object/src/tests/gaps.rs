@@ -152,6 +152,8 @@ async fn a_merged_region_does_not_stand_in_for_a_lost_one() {
     assert_fails(back_up_with(&early, Some(writable), &[]).await, "--without-region 3");
     sleep(Duration::from_secs(9)).await;
     back_up_with(&world, None, &[]).await.unwrap();
+    // A live writer would store parts of the database again, and the backup would name those.
+    a.crash();
     lose(&world, 3, true).await;
     assert_fails(back_up_with(&world, None, &[]).await, "the keys from m on");
 }

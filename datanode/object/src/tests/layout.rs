@@ -70,11 +70,10 @@ async fn layout_1_opens_whole() {
 async fn a_cold_region_of_an_earlier_engine_is_rewritten_once_and_so_is_its_restored_backup() {
     let (world, archive) = (load_fixture("slatedb-0.18").await, World::new());
     assert_eq!(back_up(&world, &archive).await.unwrap().outdated_tables, 1);
-    let mut open = request(1, 9, KeyRange { keyspace_id: 4_860_850_905, ..range("", "") });
-    open.installation = 0x5ed6_d4c7_dc6a_a2e6;
+    let open = |epoch| request(1, epoch, KeyRange { keyspace_id: 4_860_850_905, ..range("", "") });
     for world in [restored(&archive.location(), &world).await, world] {
         let (a, newer) = (world.process().await, World::new());
-        a.try_open(&open).await.unwrap();
+        a.try_open(&open(9)).await.unwrap();
         sleep(world.options.gc_delay / 2).await;
         assert_eq!(back_up(&world, &newer).await.unwrap().outdated_tables, 1);
         sleep(world.options.gc_delay).await;
@@ -84,7 +83,7 @@ async fn a_cold_region_of_an_earlier_engine_is_rewritten_once_and_so_is_its_rest
         assert_eq!(world.last_object("db", "compacted").await, table);
 
         let b = restored(&newer.location(), &world).await.process().await;
-        b.try_open(&open).await.unwrap();
+        b.try_open(&open(10)).await.unwrap();
         for process in [a, b] {
             assert_eq!(process.content(1).await, pairs([("ada", "1"), ("bob", "1"), ("joe", "1")]));
         }

@@ -73,8 +73,8 @@ async fn a_hand_off_survives_a_merge_of_its_source() {
 async fn a_taker_does_not_wait_for_a_dead_leader_of_its_source() {
     let world = World::new();
     let (_old, dead, b) = (parent(&world).await, world.process().await, world.process().await);
-    // The dying leader's swap of the record is its fifth request.
-    let _gate = dead.stop_after(5);
+    // The dying leader's swap of the record is its sixth request.
+    let _gate = dead.stop_after(6);
     let _stuck = dead.start_open(request(1, 2, range("", "m"))).await;
     assert_eq!(b.regions.newest_epoch(RegionId(1)).await, Ok(Epoch(2)));
     b.take_over(2, 2, ("m", ""), 1, "m").await;
