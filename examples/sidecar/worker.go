@@ -45,7 +45,6 @@ func work(response http.ResponseWriter, request *http.Request) {
 
 func main() {
 	http.HandleFunc("/metasrv/v1/work", work)
-	// This worker has nothing to forget. Without the hook, it would be restarted before a region returns.
-	http.HandleFunc("/metasrv/v1/close", func(http.ResponseWriter, *http.Request) {})
+	http.HandleFunc("/metasrv/v1/close", func(http.ResponseWriter, *http.Request) {}) // It has no state to drop.
 	log.Fatal(http.ListenAndServe("127.0.0.1:"+os.Getenv("PORT"), nil))
 }
