@@ -81,6 +81,7 @@ impl Census {
     /// Adds a member that is silent without a known cause, and has regions or had some a moment ago. With
     /// `can_expire`, it is awaited only for a limited time.
     pub fn add_silent(&mut self, node: NodeId, heard: Moment, can_expire: bool, silence: Duration) {
+        let can_expire = can_expire && Safeguard::AutomaticIdsExpire.is_enabled();
         self.silent.push((heard, node, can_expire.then_some(silence)));
     }
 }

@@ -176,7 +176,7 @@ impl FleetMonitor {
                 let silence = presence::silence(&cx.leader, &node, now);
                 let heard =
                     (node.liveness.is_seen().then(|| now.before(silence)), node.process.record_revision());
-                let can_expire = (node.is_automatic(key) && Safeguard::AutomaticIdsExpire.is_enabled())
+                let can_expire = node.is_automatic(key)
                     || node.liveness.port_evidence().keeps_refusing(node.process.current());
                 census.add_silent(key.id, heard, can_expire, silence);
             }
