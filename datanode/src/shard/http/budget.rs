@@ -159,8 +159,8 @@ impl Budget {
     /// Like [`Budget::make_room`] for a regular client that has waited in vain. It may also end exchanges that wait for
     /// the application or for another sidecar, which could otherwise hold the whole budget.
     fn make_last_room(&self, bytes: usize) -> bool {
-        self.last_search
-            .run(|| self.reclaim((self.used() + bytes).saturating_sub(self.limit), Culprit::Other))
+        let excess = (self.used() + bytes).saturating_sub(self.limit);
+        excess == 0 || self.last_search.run(|| self.reclaim(excess, Culprit::Other))
     }
 
     /// Ends the exchanges that have held memory longest without progress, down to those that wait for `last`. Returns
@@ -254,6 +254,13 @@ mod tests {
                 assert!(account.waits_for().is_none(), "{delays} of {delay:?}");
             }
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_search_refuses_no_request_that_fits() {
+        let budget = Budget::start(8 * MIB);
+        assert!(!budget.make_last_room(9 * MIB));
+        assert!(budget.make_last_room(MIB));
     }
 
     /// Each of the regular uploads began to wait before the crowd.
