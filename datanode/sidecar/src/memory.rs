@@ -13,9 +13,10 @@ struct Remembered {
     range: KeyRange,
 }
 
-/// What the application remembers of the keys that it is about to get.
+/// The freshness of the application's in-memory state for a key range that is about to be opened.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Recall {
+    /// The application has no state for these keys.
     Nothing,
     /// A state that no other process can have changed.
     Current,
