@@ -42,7 +42,7 @@ pub enum CallError {
     Broken(String),
     /// The server has reset the request's HTTP/2 stream, as a gRPC server does for other requests. The code is the
     /// status that gRPC maps the reset to.
-    Reset(String, Code),
+    Reset(String, #[cfg_attr(not(feature = "internal"), allow(dead_code))] Code),
 }
 
 /// Returns the error with which an HTTP/2 server has ended a stream.
