@@ -168,7 +168,9 @@ impl FleetMonitor {
                 let (is_doubted, joined_at) = (doubted.contains(key), node.history.joined_at());
                 census.add_live(is_doubted && matters);
                 // A replacement that joined in an earlier term got no regions while the brake was engaged.
-                if node.liveness.is_seen() && !is_doubted && (joined_at.is_some() || node.regions.is_empty())
+                // A restart in this term renews the record, whose revision then says nothing about the join.
+                let may_have_joined_earlier = node.regions.is_empty() && !node.history.has_restarted();
+                if node.liveness.is_seen() && !is_doubted && (joined_at.is_some() || may_have_joined_earlier)
                 {
                     census.add_newcomer(key.id, (joined_at, node.process.record_revision()));
                 }

@@ -16,6 +16,7 @@ const MAX_FORMER_REGIONS: usize = 256;
 pub struct BalanceHistory {
     uptime: Uptime,
     joined_at: Option<BootTime>,
+    has_restarted: bool,
     /// A new process before this time is an announced restart, and not a loss.
     restart_announced_until: BootTime,
     /// The regions that left the datanode most recently, oldest first.
@@ -26,6 +27,7 @@ impl Empty for BalanceHistory {
     const EMPTY: &'static BalanceHistory = &BalanceHistory {
         uptime: Uptime::INHERITED,
         joined_at: None,
+        has_restarted: false,
         restart_announced_until: BootTime::ZERO,
         former_regions: VecDeque::new(),
     };
@@ -37,6 +39,8 @@ impl BalanceHistory {
         uptime: &Uptime,
         /// When the datanode's first process was recorded. `None` if that was before this term.
         joined_at: Option<BootTime>,
+        /// Whether this term has recorded a process of the datanode in place of an earlier one.
+        has_restarted: bool,
     }
 
     pub(super) fn record_loss(&mut self, now: BootTime) {
@@ -54,6 +58,7 @@ impl BalanceHistory {
     /// Records a new process. `follows_exit` is true if an earlier process ended without an orderly stop.
     pub(super) fn record_process(&mut self, is_first: bool, follows_exit: bool, now: BootTime) {
         self.joined_at = is_first.then_some(now).or(self.joined_at);
+        self.has_restarted |= !is_first;
         if follows_exit && now >= self.restart_announced_until {
             self.uptime.record_loss(now);
         }

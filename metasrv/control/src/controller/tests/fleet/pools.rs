@@ -21,6 +21,22 @@ async fn replacements_release_the_brake_across_a_change_of_leader_and_restarts_d
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_empty_datanode_that_restarts_under_a_new_leader_replaces_no_other() {
+    let mut world = fleet(Installation::New, vec![Spec::default(); 5]).await;
+    for id in [4, 5] {
+        world.kill(id);
+        world.wait_until(30, |world| world.regions_of(id).is_empty()).await;
+        sleep(60).await;
+    }
+    (1..=3).for_each(|id| world.cut_off(id, true));
+    world.change_leader().await;
+    sleep(10).await;
+    (4..=5).for_each(|id| world.start(id, Spec::default()));
+    sleep(30).await;
+    assert_eq!((world.regions_of(4), world.regions_of(5)), (vec![], vec![]));
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_brake_waits_for_vanished_machines_but_not_for_those_that_refuse_connections() {
     for (has_vanished, changes_leader) in [(false, false), (false, true), (true, false)] {
         let mut world = fleet(Installation::New, vec![Spec::default(); 5]).await;
