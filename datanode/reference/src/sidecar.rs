@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 use clap::Args;
 use datanode::shard::http::Listener;
 use datanode::{NodeInfo, end_with_parent};
-use datanode_sidecar::{Config, KeySource, Ports, RoutePattern, Rule, parse_ping_path, run_watchdog};
+use datanode_sidecar::{Config, KeySource, Ports, RoutePattern, parse_ping_path, run_watchdog};
 use futures_util::FutureExt as _;
 use metasrv_client::{MetaClient, MetaClientConfig, Role, parse_address};
 use metasrv_core::{automatic_id, keyspace};
@@ -57,8 +57,8 @@ pub struct SidecarOptions {
     bundle: Option<PathBuf>,
     /// Disable a rule, for a test that must detect this
     #[cfg(feature = "failpoints")]
-    #[arg(long, hide = true, value_parser = |name: &str| Rule::named(name).ok_or("no such rule"))]
-    without: Option<Rule>,
+    #[arg(long, hide = true, value_parser = |name: &str| datanode_sidecar::Rule::named(name).ok_or("no such rule"))]
+    without: Option<datanode_sidecar::Rule>,
     /// The application and its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<OsString>,
