@@ -28,7 +28,8 @@ async fn an_empty_datanode_that_restarts_under_a_new_leader_replaces_no_other() 
         world.wait_until(30, |world| world.regions_of(id).is_empty()).await;
         sleep(60).await;
     }
-    (1..=3).for_each(|id| world.cut_off(id, true));
+    world.machines.vanished.lock().extend(1..=3);
+    (1..=3).for_each(|id| world.kill(id));
     world.change_leader().await;
     sleep(10).await;
     (4..=5).for_each(|id| world.start(id, Spec::default()));
