@@ -37,6 +37,9 @@ const EXAMPLE_PORT: u16 = 8080;
 /// Longest accepted time limit. It keeps deadlines from overflowing.
 const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
+/// Interval at which free memory is returned to the kernel.
+const RELEASE_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The exit codes of a shell for a command that cannot be run, and for one that does not exist.
 const EXIT_CANNOT_RUN: u8 = 126;
 const EXIT_NO_COMMAND: u8 = 127;
@@ -310,10 +313,22 @@ pub async fn run(settings: Settings) -> Result<(u8, Option<String>), CommandFail
         Some(addr) => Some(port::listen(addr, "--http-addr").await?),
         None => None,
     };
+    tokio::spawn(release_memory());
     let mut watchdog = own_command(WATCHDOG_COMMAND);
     watchdog.arg("--").args(command);
     let exit = datanode_sidecar::run(config, watchdog, Ports { advertised, public, status }).await;
     Ok((exit.code, exit.why))
+}
+
+/// Returns the memory that a crowd of clients has left behind to the kernel.
+async fn release_memory() {
+    // The allocator starts before `main` disables huge pages, and would release only free ranges of 2 MiB.
+    mimalloc::option_set(mimalloc::sys::mi_option_allow_thp, 0);
+    loop {
+        tokio::time::sleep(RELEASE_INTERVAL).await;
+        // The allocator releases memory only during other work, of which an idle sidecar has little.
+        mimalloc::collect(true);
+    }
 }
 
 /// Replaces a wildcard with the address from which this machine reaches a replica.
