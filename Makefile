@@ -244,7 +244,7 @@ lint-clippy:
 
 # Each feature of the SDK must compile alone, because a user may select only that one.
 lint-features:
-	@$(call component,clippy,clippy,--version && for feature in metrics http process serde testing sidecar; do \
+	@$(call component,clippy,clippy,--version && for feature in metrics http process serde testing internal; do \
 		$(CARGO) clippy -p datanode --features $$feature -- -D warnings || exit; done)
 
 lint-workflows:

@@ -154,7 +154,7 @@ impl AdminClient {
 
     /// Like [`AdminClient::list_nodes`], but omits the persisted data of each node. This avoids a read from
     /// the store, so prefer it for polling.
-    pub async fn list_live_nodes(&self) -> Result<NodeList, ClientError> {
+    pub async fn list_nodes_briefly(&self) -> Result<NodeList, ClientError> {
         self.nodes(ListNodesRequest { leave_out_persisted: true, ..ListNodesRequest::default() }).await
     }
 

@@ -429,12 +429,7 @@ impl AdminCaller {
 /// Returns whether a replica rejected a call because it does not lead. A replica that lost leadership a moment ago may
 /// still be named by the others.
 fn is_not_leader(status: &Status) -> bool {
-    status.metadata().contains_key(NOT_LEADER_KEY) || has_legacy_not_leader_text(status)
-}
-
-/// Fallback for released servers, which do not send [`NOT_LEADER_KEY`].
-fn has_legacy_not_leader_text(status: &Status) -> bool {
-    status.message().contains("does not lead")
+    status.metadata().contains_key(NOT_LEADER_KEY)
 }
 
 /// Maps the status of a failed call to a client error, and decides whether the call may be retried.
@@ -486,11 +481,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_non_leader_is_recognized_by_its_marker_or_by_the_text_of_a_released_server() {
+    fn a_non_leader_is_recognized_by_its_marker() {
         let mut status = Status::failed_precondition("any text");
         assert!(!is_not_leader(&status));
         status.metadata_mut().insert("metasrv-not-leader", "true".parse().unwrap());
         assert!(is_not_leader(&status));
-        assert!(is_not_leader(&Status::failed_precondition("this replica does not lead any more")));
     }
 }

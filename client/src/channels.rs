@@ -2,10 +2,11 @@
 //! transport error, instead of relying on it to recover.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_tls::{DeferredClose, Dialer};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
@@ -80,7 +81,7 @@ impl ChannelPool {
             TransportFailure::Symptom(symptom) => symptom,
         };
         {
-            let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut faults = self.faults.lock();
             faults.retain(|_, (probed_at, _)| probed_at.elapsed() < PROBE_LIFETIME);
             if let Some((_, fault)) = faults.get(addr) {
                 return fault.as_ref().map_or(symptom, ConnectionFault::with_advice);
@@ -90,7 +91,7 @@ impl ChannelPool {
         let fault = ConnectionFault::probe(&self.dialer, addr).await;
         // A refusal or a timeout is not reused: the replica may be starting, and then fail for another cause.
         let is_reusable = fault != Some(ConnectionFault::Refused) && started.elapsed() < PROBE_TIMEOUT;
-        let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut faults = self.faults.lock();
         if is_reusable && faults.len() < MAX_POOLED_CHANNELS {
             faults.insert(addr.to_owned(), (Instant::now(), fault.clone()));
         }
@@ -99,12 +100,12 @@ impl ChannelPool {
 
     /// Returns whether the pool has a connection to `addr`.
     pub(crate) fn contains(&self, addr: &str) -> bool {
-        self.cached.lock().unwrap_or_else(PoisonError::into_inner).by_address.contains_key(addr)
+        self.cached.lock().by_address.contains_key(addr)
     }
 
     /// Returns the pooled connection to `addr`. A new connection is opened lazily, by the first call on it.
     pub(crate) fn get(&self, addr: &str) -> Result<PooledChannel, ClientError> {
-        let mut cache = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cached.lock();
         if let Some(lent) = cache.by_address.get(addr) {
             return Ok(lent.clone());
         }
@@ -118,13 +119,13 @@ impl ChannelPool {
     pub(crate) async fn reopen(&self, addr: &str) -> Result<(), ClientError> {
         let rest = DeferredClose::default();
         let channel = self.open(addr, &rest).await?;
-        self.cached.lock().unwrap_or_else(PoisonError::into_inner).insert(addr, channel, rest);
+        self.cached.lock().insert(addr, channel, rest);
         Ok(())
     }
 
     /// Evicts the connections to all addresses except `addresses`. Calls in flight on them continue.
     pub(crate) fn evict_all_except(&self, addresses: &[String]) {
-        let mut cache = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cached.lock();
         cache.by_address.retain(|addr, _| addresses.contains(addr));
     }
 
@@ -150,7 +151,7 @@ impl ChannelPool {
 
     /// Removes a connection from the pool, unless it has already been replaced.
     pub(crate) fn evict(&self, lent: &PooledChannel) {
-        let mut cache = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cached.lock();
         if cache.by_address.get(&lent.addr).is_some_and(|present| present.serial == lent.serial) {
             cache.by_address.remove(&lent.addr);
         }
@@ -158,7 +159,7 @@ impl ChannelPool {
 
     /// Removes the connection to `addr` from the pool, whichever it is.
     pub(crate) fn evict_address(&self, addr: &str) {
-        self.cached.lock().unwrap_or_else(PoisonError::into_inner).by_address.remove(addr);
+        self.cached.lock().by_address.remove(addr);
     }
 
     fn endpoint(&self, addr: &str) -> Result<Endpoint, ClientError> {

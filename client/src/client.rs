@@ -1,9 +1,10 @@
 //! [`MetaClient`] and the state that its clones share: replica addresses, the cached leader and the highest term.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use metasrv_proto::{PROTOCOL_VERSION, meta};
+use parking_lot::Mutex;
 use tracing::{debug, info, warn};
 
 use crate::admin::AdminClient;
@@ -385,7 +386,7 @@ impl MetaClient {
 
     /// Runs `look` on the discovery state, and tells the lag if that has raised the highest term.
     fn with_discovery<T>(&self, look: impl FnOnce(&mut DiscoveryState) -> T) -> T {
-        let known = &mut *self.inner.discovery.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = &mut *self.inner.discovery.lock();
         let (before, result) = (known.highest_term, look(known));
         if known.highest_term > before {
             self.lag().record_new_term();

@@ -14,6 +14,7 @@ use crate::trace::TraceSource;
 /// Configuration of a [`MetaClient`](crate::MetaClient). Start from [`MetaClientConfig::new`], and override
 /// fields as needed.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct MetaClientConfig {
     /// Addresses of metasrv replicas, each `host:port`. A subset works, but listing all replicas tolerates
     /// more failures.

@@ -36,7 +36,7 @@ pub(crate) const MIN_HEDGE_DELAY: Duration = Duration::from_millis(20);
 
 /// The followers of one region that may serve reads, and the zones of all its copies.
 pub(crate) struct Followers {
-    leader_zone: Arc<str>,
+    writer_zone: Arc<str>,
     followers: Box<[(RouteFollower, Arc<str>)]>,
     /// Counts the region's reads. A counter shared between regions could send all reads of a region to one
     /// copy, if the keys follow a pattern.
@@ -45,10 +45,10 @@ pub(crate) struct Followers {
 
 impl Followers {
     /// Creates the list from the followers and their zones.
-    pub(crate) fn new(leader_zone: Arc<str>, followers: Box<[(RouteFollower, Arc<str>)]>) -> Followers {
+    pub(crate) fn new(writer_zone: Arc<str>, followers: Box<[(RouteFollower, Arc<str>)]>) -> Followers {
         // A random start spreads the first reads of many clients.
         let turn = AtomicUsize::new(usize::from(rand::rng().random::<u16>()));
-        Followers { leader_zone, followers, turn }
+        Followers { writer_zone, followers, turn }
     }
 
     /// Returns the position of a new read in the region's rotation.
@@ -63,14 +63,14 @@ impl Followers {
         zone: &'a str,
     ) -> impl Iterator<Item = Candidate<'a>> {
         let is_remote = move |other: &str| zone.is_empty() || zone != other;
-        let leader = Candidate { is_remote: is_remote(&self.leader_zone), ..Candidate::leader(route) };
+        let writer = Candidate { is_remote: is_remote(&self.writer_zone), ..Candidate::writer(route) };
         let followers = self.followers.iter().map(move |(follower, zone)| Candidate {
             id: CopyId { region: route.region_id, node: follower.node_id },
             addr: &follower.node_addr,
             is_remote: is_remote(zone),
             is_down: false,
         });
-        std::iter::once(leader).chain(followers)
+        std::iter::once(writer).chain(followers)
     }
 }
 
@@ -93,8 +93,8 @@ pub(crate) struct Candidate<'a> {
 }
 
 impl Candidate<'_> {
-    /// Returns the copy on the datanode that leads the region.
-    pub(crate) fn leader(route: &Route) -> Candidate<'_> {
+    /// Returns the copy on the datanode that owns the region.
+    pub(crate) fn writer(route: &Route) -> Candidate<'_> {
         Candidate {
             id: CopyId { region: route.region_id, node: route.node_id },
             addr: &route.node_addr,

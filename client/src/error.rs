@@ -16,6 +16,7 @@ use crate::probe::ConnectionFault;
 /// [`ClientError::is_retryable`] returns whether a retry can help, and [`ClientError::advice`] suggests a
 /// remedy.
 #[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum ClientError {
     /// The client's configuration is invalid.
     #[error("invalid client configuration: {0}")]

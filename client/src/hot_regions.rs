@@ -6,7 +6,7 @@ use metasrv_proto::admin::overview_client::OverviewClient as Stub;
 use metasrv_proto::admin::{
     HotRegion, ListHotRegionsRequest, ReadNodeRecordsRequest, ReadNodeRecordsResponse,
 };
-use tonic::{Code, Response, Status};
+use tonic::Response;
 
 use crate::admin_call::{AdminCaller, Idempotency};
 use crate::client::MetaClient;
@@ -32,24 +32,14 @@ impl OverviewClient {
         OverviewClient { caller: AdminCaller { limit, ..self.caller } }
     }
 
-    /// Returns the regions with the most reads and writes, busiest first, with their hottest keys. Returns
-    /// `None` if the leader is too old to list them.
+    /// Returns the regions with the most reads and writes, busiest first, with their hottest keys.
     ///
     /// # Errors
     /// [`ClientError::NotFound`] if the request names a keyspace that does not exist.
-    pub async fn hot_regions(
-        &self,
-        request: ListHotRegionsRequest,
-    ) -> Result<Option<Vec<HotRegion>>, ClientError> {
+    pub async fn hot_regions(&self, request: ListHotRegionsRequest) -> Result<Vec<HotRegion>, ClientError> {
         let call = |channel| {
             let request = request.clone();
-            async move {
-                match Stub::new(channel).list_hot_regions(request).await {
-                    Ok(response) => Ok(Some(response.into_inner().regions)),
-                    Err(status) if status.code() == Code::Unimplemented => Ok(None),
-                    Err(status) => Err(status),
-                }
-            }
+            async move { Ok(Stub::new(channel).list_hot_regions(request).await?.into_inner().regions) }
         };
         self.caller.call_leader("list hot regions", Idempotency::Idempotent, call).await
     }
@@ -57,21 +47,14 @@ impl OverviewClient {
     /// Returns a node's records in the metadata store. Any replica serves this call.
     ///
     /// # Errors
-    /// [`ClientError`] if no replica can read the store, or if all are too old for this call.
+    /// [`ClientError`] if no replica can read the store.
     pub async fn node_records(
         &self,
         request: ReadNodeRecordsRequest,
     ) -> Result<ReadNodeRecordsResponse, ClientError> {
         let call = |channel| {
             let request = request.clone();
-            async move {
-                Stub::new(channel).read_node_records(request).await.map(Response::into_inner).map_err(
-                    |status| match status.code() {
-                        Code::Unimplemented => Status::unavailable("the replica is older than 0.1.3"),
-                        _ => status,
-                    },
-                )
-            }
+            async move { Stub::new(channel).read_node_records(request).await.map(Response::into_inner) }
         };
         self.caller.call_any_replica("read the node's records", call).await
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use metasrv_proto::admin::keyspaces_client::KeyspacesClient as Stub;
 use metasrv_proto::admin::{
     AdviseRequest, AdviseResponse, ConfigureKeyspaceRequest, ConfigureKeyspaceResponse,
-    CreateKeyspaceRequest, CreateKeyspaceResponse, DropKeyspaceRequest, Keyspace, ListKeyspacesRequest,
+    CreateKeyspaceRequest, CreateKeyspaceResponse, DropKeyspaceRequest, ListKeyspacesRequest,
     ListKeyspacesResponse, LocateRequest, LocateResponse, MergeRequest, MergeResponse, SplitRequest,
     SplitResponse,
 };
@@ -63,19 +63,11 @@ impl KeyspacesClient {
         KeyspacesClient { caller: AdminCaller { limit, ..self.caller } }
     }
 
-    /// Creates a keyspace and its regions. Not retried once the request has been sent.
+    /// Creates a keyspace and its regions. The response has any warnings about their placement. Not retried once the request has been sent.
     ///
     /// # Errors
     /// [`ClientError::Refused`] if the name is taken, or no datanode can host the regions.
-    pub async fn create(&self, request: CreateKeyspaceRequest) -> Result<Keyspace, ClientError> {
-        Ok(self.create_with_warnings(request).await?.keyspace.unwrap_or_default())
-    }
-
-    /// Like [`KeyspacesClient::create`], and also returns the leader's warnings about the keyspace's placement.
-    ///
-    /// # Errors
-    /// As for [`KeyspacesClient::create`].
-    pub async fn create_with_warnings(
+    pub async fn create(
         &self,
         request: CreateKeyspaceRequest,
     ) -> Result<CreateKeyspaceResponse, ClientError> {
@@ -91,16 +83,7 @@ impl KeyspacesClient {
     ///
     /// # Errors
     /// [`ClientError::NotFound`] if the keyspace does not exist.
-    pub async fn configure(&self, request: ConfigureKeyspaceRequest) -> Result<Keyspace, ClientError> {
-        Ok(self.configure_with_warnings(request).await?.keyspace.unwrap_or_default())
-    }
-
-    /// Like [`KeyspacesClient::configure`], and also returns the leader's warnings about the keyspace's
-    /// zones.
-    ///
-    /// # Errors
-    /// [`ClientError::NotFound`] if the keyspace does not exist.
-    pub async fn configure_with_warnings(
+    pub async fn configure(
         &self,
         request: ConfigureKeyspaceRequest,
     ) -> Result<ConfigureKeyspaceResponse, ClientError> {

@@ -131,10 +131,9 @@ pub use router::{CallError, Router};
 pub use scan::{Scan, Served};
 pub use trace::TraceSource;
 
-// Internals that the datanode SDK uses. Programs written against earlier versions may use them too, some
-// under their former names.
+// Internals that the datanode SDK uses.
 #[doc(hidden)]
-pub use back_off::{BackOffWaits, BackOffWaits as Waits};
+pub use back_off::BackOffWaits;
 #[doc(hidden)]
 pub use channels::root_cause;
 #[doc(hidden)]
@@ -142,9 +141,7 @@ pub use config::parse_address;
 #[doc(hidden)]
 pub use heartbeat::wall_clock_ms;
 #[doc(hidden)]
-pub use heartbeat_schedule::{
-    BadInterval, HeartbeatSchedule, HeartbeatSchedule as Rhythm, dictated_interval, take_dictated_interval,
-};
+pub use heartbeat_schedule::{BadInterval, HeartbeatSchedule, dictated_interval, take_dictated_interval};
 #[doc(hidden)]
 pub use request::MISDIRECTED_HEADER;
 #[doc(hidden)]

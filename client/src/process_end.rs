@@ -50,8 +50,7 @@ impl MetaClient {
     ///
     /// # Errors
     /// [`ClientError::TimedOut`] if no leader confirmed the report in time. Calling again is safe.
-    /// [`ClientError::InvalidArgument`] and [`ClientError::Refused`] are permanent. A metasrv version without
-    /// this call returns `Refused`.
+    /// [`ClientError::InvalidArgument`] and [`ClientError::Refused`] are permanent.
     pub async fn certify_end(
         &self,
         request: &CertifyEndRequest,
@@ -63,28 +62,12 @@ impl MetaClient {
         self.send_until_accepted(&call, |response| response.term).await
     }
 
-    /// Like [`MetaClient::certify_end`], and also names up to 1,024 regions whose calls were running at the exit. An
-    /// older leader gets the report without them.
+    /// Like [`MetaClient::certify_end`], with the cause of the exit, and up to 1,024 regions whose calls were running.
     ///
     /// # Errors
     /// As for [`MetaClient::certify_end`].
     #[doc(hidden)]
     pub async fn certify_crash(
-        &self,
-        end: &CertifyEndRequest,
-        suspect_region_ids: Vec<u64>,
-        limit: Duration,
-    ) -> Result<CertifyEndResponse, ClientError> {
-        let request = CertifyCrashRequest { end: Some(*end), suspect_region_ids, ..Default::default() };
-        self.report_crash(&request, limit).await
-    }
-
-    /// Like [`MetaClient::certify_crash`], with the cause of the exit.
-    ///
-    /// # Errors
-    /// As for [`MetaClient::certify_end`].
-    #[doc(hidden)]
-    pub async fn report_crash(
         &self,
         request: &CertifyCrashRequest,
         limit: Duration,
@@ -94,10 +77,7 @@ impl MetaClient {
             async move { stub.certify_crash(request).await }
         };
         let call = ExitReport { what: "certify the exit of a process", limit, send, relayed: false };
-        match self.send_until_accepted(&call, |response| response.term).await {
-            Err(ClientError::Refused(_)) => self.certify_end(&request.end.unwrap_or_default(), limit).await,
-            certified => certified,
-        }
+        self.send_until_accepted(&call, |response| response.term).await
     }
 
     /// Reports the error with which this process is about to exit before its first heartbeat, so that `metactl status`

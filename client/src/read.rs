@@ -190,7 +190,7 @@ impl<'a> Read<'a> {
                 let turn = *self.turn.get_or_insert_with(|| followers.next_turn());
                 routes.copy_health().choose(&copies, turn, began)?
             }
-            None => Some(Candidate::leader(route)).filter(is_untried)?,
+            None => Some(Candidate::writer(route)).filter(is_untried)?,
         };
         self.tried.push(copy.id);
         self.running.push(copy.id);
@@ -215,7 +215,7 @@ impl<'a> Read<'a> {
     }
 
     /// Records the response to an attempt. Returns the read's result, or `None` if the read continues.
-    /// `leader` is the route if the attempt went to the region's leader.
+    /// `leader` is the route if the attempt went to the region's writer.
     fn finish_attempt<T>(
         &mut self,
         attempt: Attempt,

@@ -27,7 +27,7 @@ impl MetaClient {
     /// Describes this datanode's storage to the replica at `addr`. The SDK calls this while no leader accepts it.
     ///
     /// # Errors
-    /// The replica does not respond within `limit`, or is too old for this call.
+    /// The replica does not respond within `limit`.
     #[doc(hidden)]
     pub async fn offer_storage(
         &self,

@@ -5,10 +5,11 @@
 //! any case, because the region may have been without a writer only briefly.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_core::backoff::Backoff;
+use parking_lot::{Mutex, MutexGuard};
 use rand::RngExt as _;
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -259,7 +260,7 @@ impl WaitingCalls {
     }
 
     fn locked(&self) -> MutexGuard<'_, HashMap<u64, usize>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -1,9 +1,10 @@
 //! [`RouteCache`], a local copy of the routes of all regions that a background task keeps current.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_proto::admin::WatchRoutesResponse;
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use tokio::sync::{broadcast, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -19,7 +20,7 @@ use crate::route_watcher::RouteCacheWatcher;
 /// behind receives [`RouteChange::Replaced`].
 const CHANGE_QUEUE_CAPACITY: usize = 4_096;
 
-/// A local cache of which datanode leads each region. Create one with [`MetaClient::route_cache`].
+/// A local cache of which datanode owns each region. Create one with [`MetaClient::route_cache`].
 ///
 /// A background task watches the routes on one replica, which need not be the leader. If the stream ends or
 /// goes silent, the task resumes on another replica at the revision it has reached. A leader change therefore
@@ -117,7 +118,7 @@ impl SharedRoutes {
     }
 
     pub(crate) fn update(&self, change: impl FnOnce(&mut RouteCacheState)) {
-        change(&mut self.state.write().unwrap_or_else(PoisonError::into_inner));
+        change(&mut self.state.write());
         self.updated.send_replace(());
     }
 }
@@ -198,7 +199,7 @@ impl RouteCache {
 
     /// Locks the record of how copies have responded to reads.
     pub(crate) fn copy_health(&self) -> MutexGuard<'_, CopyHealth> {
-        self.shared.copy_health.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.copy_health.lock()
     }
 
     /// Runs a closure on the route table while holding the read lock.
@@ -350,6 +351,6 @@ impl RouteCache {
     }
 
     fn read_state(&self) -> RwLockReadGuard<'_, RouteCacheState> {
-        self.shared.state.read().unwrap_or_else(PoisonError::into_inner)
+        self.shared.state.read()
     }
 }

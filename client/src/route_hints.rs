@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{PoisonError, RwLock};
 
 use metasrv_proto::admin::KeyRange;
+use parking_lot::RwLock;
 
 use crate::route_table::{Route, RouteTable};
 
@@ -49,7 +49,7 @@ impl RouteHints {
         if !self.non_empty.load(Ordering::Acquire) {
             return None;
         }
-        let kept = self.map.read().unwrap_or_else(PoisonError::into_inner);
+        let kept = self.map.read();
         let (start, hint) = kept.find(place)?;
         if kept.set_backs == table.set_backs() {
             // Datanodes would refuse a hint from before a restore for ever.
@@ -70,7 +70,7 @@ impl RouteHints {
     /// Removes the hint at `start` if the watch has caught up with it. Removes all hints after a rollback of
     /// the store.
     fn remove_if_obsolete(&self, start: &[u8], table: &RouteTable) {
-        let mut kept = self.map.write().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.map.write();
         kept.clear_after_rollback(table);
         // Check again, because the hint may have been replaced since the read lock was released.
         if kept.ranges.get(start).is_some_and(|hint| is_covered_by_table(table, start, hint)) {
@@ -81,7 +81,7 @@ impl RouteHints {
 
     /// Records a datanode's hint that `route` owns the keys in `range`.
     pub(crate) fn insert(&self, range: &KeyRange, route: &Route, table: &RouteTable) {
-        let mut kept = self.map.write().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.map.write();
         kept.clear_after_rollback(table);
         // Epochs of a dropped keyspace cannot be compared with those of the keyspace that replaces it.
         if kept.ranges.values().next().is_some_and(|hint| hint.keyspace != range.keyspace_id) {
@@ -243,11 +243,11 @@ mod tests {
             hints.insert(&range(start, start + 1), &route(2, 2, &known), &known);
         }
         let last = (u16::MAX - 1).to_be_bytes();
-        assert!((MAX_HINTS / 2..=MAX_HINTS).contains(&hints.map.read().unwrap().ranges.len()));
+        assert!((MAX_HINTS / 2..=MAX_HINTS).contains(&hints.map.read().ranges.len()));
         assert!(hints.newer_route(&last, known.get(1).unwrap(), &known).is_some());
         known.begin_stream(5);
         known.apply(table(4, 1)).unwrap();
         assert_eq!(hints.newer_route(&last, known.get(1).unwrap(), &known), None);
-        assert_eq!(hints.map.read().unwrap().ranges.len(), 0);
+        assert_eq!(hints.map.read().ranges.len(), 0);
     }
 }

@@ -27,14 +27,15 @@ const MAX_INDIVIDUAL_CHANGES: usize = 1_024;
 /// Number of interned texts, and of datanodes with TLS, below which unused ones are not collected.
 const INTERN_GC_THRESHOLD: usize = 1_024;
 
-/// The location of a region: the datanode that leads it, and the epoch of that assignment.
+/// The location of a region: the datanode that owns it, and the epoch of that assignment.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct Route {
     /// Id of the region that this route locates.
     pub region_id: u64,
-    /// Id of the datanode that leads the region.
+    /// Id of the datanode that owns the region.
     pub node_id: u64,
-    /// Address of the leading datanode, as `host:port`. Empty if not known yet.
+    /// Address of the writer, as `host:port`. Empty if not known yet.
     pub node_addr: Arc<str>,
     /// Epoch of the assignment. Of two routes for a region, the one with the higher epoch is newer.
     pub epoch: u64,
@@ -53,6 +54,21 @@ pub struct Route {
 }
 
 impl Route {
+    /// Creates the route of a serving region without a group or followers, as a test may need it.
+    pub fn new(region_id: u64, node_id: u64, node_addr: &str, epoch: u64) -> Route {
+        Route {
+            region_id,
+            node_id,
+            node_addr: node_addr.into(),
+            epoch,
+            group: Arc::default(),
+            revision: 0,
+            state: RouteState::Serving,
+            followers: Vec::new(),
+            identity: Identity::UNKNOWN,
+        }
+    }
+
     /// Returns the installation and lineage of the cluster that sent this route.
     pub fn identity(&self) -> Identity {
         self.identity
@@ -76,7 +92,7 @@ pub enum RouteState {
     /// The replica runs an older or newer version, and reported no state that this client knows.
     #[default]
     Unknown,
-    /// The route's datanode leads the region.
+    /// The route's datanode owns the region.
     Serving,
     /// The region is being migrated. Writes are rejected for a few milliseconds of the migration.
     Moving,

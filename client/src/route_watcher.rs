@@ -16,10 +16,10 @@
 //! such a message, the watcher resumes regardless of age, or it would load a full snapshot on each attempt.
 //! It requests a full snapshot once a replica is current again.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use metasrv_core::guard::Safeguard;
+use metasrv_core::guard::Rule;
 use metasrv_core::identity::Identity;
 use metasrv_proto::admin::routes_client::RoutesClient;
 use metasrv_proto::admin::{WatchRoutesRequest, WatchRoutesResponse};
@@ -184,7 +184,7 @@ impl RouteCacheWatcher {
                 return RouteWatchEnd::Refused(refusal);
             }
             if confirmed_at.is_some() {
-                self.shared.state.write().unwrap_or_else(PoisonError::into_inner).confirmed_at = confirmed_at;
+                self.shared.state.write().confirmed_at = confirmed_at;
             }
             if is_current {
                 self.client.record_route_contact();
@@ -194,12 +194,12 @@ impl RouteCacheWatcher {
 
     /// Returns whether the changes in `message` belong to the same history as the cached routes.
     fn continues_cache(&self, message: &WatchRoutesResponse, sender: Identity, is_first: bool) -> bool {
-        let known = self.shared.state.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.shared.state.read();
         let since_list = Duration::from_millis(message.listed_ms_ago);
         let has_watched =
             since_list.is_zero() || known.confirmed_at.is_some_and(|at| at.elapsed() < since_list);
         known.table.identity().matches(sender)
-            && (!is_first || has_watched || !Safeguard::ResumeNeedsOneHistory.is_enabled())
+            && (!is_first || has_watched || !Rule::ResumeNeedsOneHistory.is_enabled())
     }
 
     /// Prepares the table for a new stream. Returns the revision to resume from, and whether the routes are

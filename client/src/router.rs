@@ -110,7 +110,7 @@ impl From<CallError> for Status {
 }
 
 impl RouteCache {
-    /// Sends a request to the datanode that leads `region`, by passing its route to `call`. Retries rejected
+    /// Sends a request to the datanode that owns `region`, by passing its route to `call`. Retries rejected
     /// requests for at most `limit`, like [`Router::call`].
     ///
     /// # Errors

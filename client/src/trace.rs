@@ -36,14 +36,8 @@ impl TraceSource {
         TraceSource(Some(Arc::new(ask)), Actor::default())
     }
 
-    /// The former name of [`Self::from_fn`], kept for programs written against a released version.
-    #[doc(hidden)]
-    pub fn of(ask: impl Fn() -> Option<Context> + Send + Sync + 'static) -> TraceSource {
-        Self::from_fn(ask)
-    }
-
     /// Sets the name of the person or program that makes admin calls. The event log records it as an
-    /// unverified `actor`. Older replicas record characters other than printable ASCII as `?`.
+    /// unverified `actor`.
     #[must_use]
     pub fn with_actor(self, name: &str) -> TraceSource {
         let ascii = name.replace(|c: char| !c.is_ascii_graphic() && c != ' ', "?");

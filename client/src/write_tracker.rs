@@ -6,9 +6,10 @@
 //! Tokio's clock stops while a Linux machine is suspended. That is safe here, unlike for leases: too short a
 //! time since the write only makes the read stricter.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Share of the time since the last write that a read may use as its age, in percent. The rest allows for a
@@ -33,7 +34,7 @@ impl WriteTracker {
 
     /// Returns `max_age`, lowered so that a read includes the last write.
     pub(crate) fn limit_age(&self, max_age: Duration) -> Duration {
-        let last = self.0.as_ref().and_then(|last| *last.lock().unwrap_or_else(PoisonError::into_inner));
+        let last = self.0.as_ref().and_then(|last| *last.lock());
         last.map_or(max_age, |at| max_age.min(at.elapsed() * AGE_PERCENT / 100))
     }
 }
@@ -45,7 +46,7 @@ impl Drop for RunningWrite<'_> {
     fn drop(&mut self) {
         if let Some(last) = &self.0.0 {
             // The clock is read under the lock, so that concurrent writes never move the time back.
-            let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut last = last.lock();
             *last = Some(Instant::now());
         }
     }

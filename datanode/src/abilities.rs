@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use metasrv_core::id::{Epoch, RegionId};
-use metasrv_core::served::Served;
+use metasrv_core::served::DurableState;
 use metasrv_proto::admin::KeyRange;
 
 use crate::halves::Halves;
@@ -271,7 +271,7 @@ pub trait Catalog: Send + Sync {
 pub trait Progress: Send + Sync {
     /// Returns the durable state of each region that is open for writing. Every later open of an intact storage must
     /// find at least this state. Called while a heartbeat is being built, so it must not block.
-    fn served(&self) -> Vec<(RegionId, Served)>;
+    fn served(&self) -> Vec<(RegionId, DurableState)>;
 }
 
 /// Describes where a storage is, and where it came from.
@@ -335,7 +335,7 @@ pub trait RegionSizes: Send + Sync {
     /// [`Halves::from_sizes`].
     ///
     /// Called for a split by size, and for a split by load if too few requests were sampled. If this returns
-    /// `None`, the SDK falls back to [`RegionServer::middle`](crate::RegionServer::middle).
+    /// `None`, a hash keyspace is split at the midpoint of the region's hashes, and any other only with `--at`.
     async fn halves(&self, region: RegionId, range: &KeyRange) -> Option<Halves>;
 }
 
@@ -392,17 +392,17 @@ pub trait StorageCheck: Send + Sync {
 
 /// Keeps a read-only copy of a region current, so that a failover to this datanode need not load the region.
 ///
-/// A follower is a migration candidate that stays. It must survive its leader's compactions.
+/// A follower is a migration candidate that stays. It must survive its writer's compactions.
 ///
 /// ```text
 /// open(5, candidate)  follow(5) ... follow(5)  upgrade(6)  ...writes...  open(7, candidate)  follow(7) ... close
 /// ```
 ///
 /// The SDK never runs two of these calls for one region at once. It also calls `open` as a candidate for a
-/// region that is already open. Keep the data then, and if this process led the region, drop every write that
+/// region that is already open. Keep the data then, and if this process owned the region, drop every write that
 /// the storage has not confirmed.
 ///
-/// If a write of the former leader still holds its guard after 1 s, plus the open time of a [`RemoteStorage`],
+/// If a write of the former writer still holds its guard after 1 s, plus the open time of a [`RemoteStorage`],
 /// the SDK closes the region before that `open`. After a split or merge on this datanode has taken keys from a
 /// followed region, the SDK opens that region as a candidate again, because the take-over may have opened it
 /// for writing.

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use metasrv_core::file_system;
 use metasrv_core::identity::Identity;
 use metasrv_proto::admin::DirectoryLock;
-use rustix::fs::{FlockOperation, flock, fstatfs};
+use rustix::fs::fstatfs;
 
 use crate::private_fs;
 
@@ -55,7 +55,7 @@ impl DataDirectory {
         // The lock file is never deleted, because a lock on a replaced file would not exclude other
         // processes.
         let lock = private_fs::open_append(path.join(LOCK_FILE)).map_err(named)?;
-        flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|_| {
+        lock.try_lock().map_err(|_| {
             named(Error::new(
                 ErrorKind::ResourceBusy,
                 "another datanode is using this directory. Stop that datanode, or give each datanode its \

@@ -104,7 +104,7 @@ fn refusal(request: &OpenRequest, stored: Epoch, misfit: Misfit) -> RegionError 
         // A leader that names no range epoch compares ranges only with a storage that is ahead.
         _ => request.range_epoch.is_none().then(|| request.epoch.next()),
     };
-    RegionError { storage_epoch, ..RegionError::outdated_range(misfit) }
+    RegionError::outdated_range(misfit).with_storage_epoch(storage_epoch)
 }
 
 fn keys(range: &KeyRange) -> Keys {

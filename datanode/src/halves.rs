@@ -33,12 +33,6 @@ impl Halves {
         Halves::from_places(places.filter(|(place, _)| range.has(place)).collect(), 0, separate)
     }
 
-    /// The former name of [`Self::from_sizes`], kept for programs written against a released version.
-    #[doc(hidden)]
-    pub fn of<'a>(range: &KeyRange, sizes: impl IntoIterator<Item = (&'a [u8], u64)>) -> Halves {
-        Self::from_sizes(range, sizes)
-    }
-
     /// Returns the best split key, and the percentage of the data below it. Returns `None` if no split key
     /// separates any two keys.
     pub fn bound(&self) -> Option<(&[u8], u32)> {

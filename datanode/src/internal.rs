@@ -6,7 +6,6 @@ use std::time::Duration;
 use metasrv_proto::admin::KeyRules;
 
 pub use crate::lease::key_samples::Sampling;
-pub use crate::mutex::lock;
 use crate::shard::Error;
 pub use crate::shard::error::{RETRY, has_outcome, record_outcome};
 pub use crate::shard::forward::Forwarder;
@@ -26,22 +25,31 @@ use crate::{
 
 /// The wrapper for the bodies that a proxy passes on.
 pub mod body {
-    pub use crate::shard::http::body::*;
-}
-
-/// The memory and the descriptors that a proxy spends on its clients.
-pub mod budget {
-    pub use crate::shard::http::budget::*;
+    pub use crate::shard::http::body::{MAX_BUFFERED_BYTES, Pipe, Reading, Source};
 }
 
 /// The rules of a proxy for headers.
 pub mod headers {
-    pub use crate::shard::http::headers::*;
+    pub use crate::shard::http::headers::{
+        INSTALLATION, accept_trailers, append_forwarded, is_forwarded, members, prepare_request,
+        prepare_response, remove_hop_by_hop, wants_upgrade,
+    };
+}
+
+/// The traits through which a proxy observes and limits what its clients hold.
+pub mod meter {
+    pub use crate::shard::http::meter::{
+        Admission, BlockCharge, ConnectionMeter, ExchangeMeter, Farewell, Pacer, Place, SMALL_BYTES,
+        UploadMeter,
+    };
 }
 
 /// Bodies and upgraded connections that end when their key's owner changes.
 pub mod stream {
-    pub use crate::shard::http::stream::*;
+    pub use crate::shard::http::stream::{
+        Asked, Direction, ENDED, Ending, Gate, Kept, Upgrade, declared_length, end_with, grpc_status,
+        is_events, is_grpc, relay,
+    };
 }
 
 /// Sets the key rules and the remembered regions that a sidecar's heartbeats report.

@@ -68,10 +68,10 @@
 //! | term | meaning |
 //! | --- | --- |
 //! | region | A shard: the unit that metasrv assigns to a datanode |
-//! | leader of a region | The one datanode that may write to the region |
+//! | writer of a region | The one datanode that may write to the region |
 //! | candidate | A datanode that has opened a region read-only, as the target of a migration |
 //! | follower | A read-only copy of a region that a datanode keeps current, for fast failovers and for reads |
-//! | epoch | The fencing token of a region. It increases whenever the region's leader or key range changes |
+//! | epoch | The fencing token of a region. It increases whenever the region's writer or key range changes |
 //! | lease | The time-limited right to write to a region under one epoch. Heartbeats renew it |
 //! | fencing | The storage rejects writes with an epoch below the newest one that has opened the region |
 //! | take-over | The transfer of a key range and its data from one region to another, in a split or merge |
@@ -123,7 +123,7 @@ pub mod internal;
 mod lease;
 #[cfg(feature = "process")]
 mod logging;
-mod mutex;
+mod open_mode;
 mod open_request;
 pub mod private_fs;
 mod region_server;
@@ -166,13 +166,13 @@ pub use metasrv_client::{
 pub use metasrv_core::catalog::Entry as CatalogEntry;
 pub use metasrv_core::follower::FollowerState;
 pub use metasrv_core::id::{Epoch, Incarnation, RegionId};
-pub use metasrv_core::served::Served;
+pub use metasrv_core::served::DurableState;
 pub use metasrv_core::time::{BootTime, Clock};
 pub use metasrv_proto::admin::{DirectoryLock, KeyRange};
 pub use open_request::OpenRequest;
 pub use region_server::{
-    OpenAs, OpenOptions, Position, RegionError, RegionEventReceiver, RegionEventSender, RegionPart,
-    RegionRole, RegionServer, RegionServerEvent, RegionStat, Storage, region_events,
+    OpenOptions, Position, RegionError, RegionEventReceiver, RegionEventSender, RegionPart, RegionRole,
+    RegionServer, RegionServerEvent, RegionStat, Storage, region_events,
 };
 pub use response_handler::{HandleControl, HandlerError, HeartbeatResponseHandler, ResponseContext};
 pub use storage_id::StorageId;
@@ -185,20 +185,8 @@ pub mod prelude {
 
     pub use crate::{
         CallError, ClientError, DataDirectory, Epoch, HeartbeatTask, HeartbeatTaskOptions, KeyRange,
-        MetaClient, MetaClientConfig, NotWritable, OpenAs, OpenOptions, Position, RegionAliveKeeper,
+        MetaClient, MetaClientConfig, NotWritable, OpenOptions, OpenRequest, Position, RegionAliveKeeper,
         RegionError, RegionId, RegionPart, RegionRole, RegionServer, RegionStat, Role, Route, RouteCache,
         Router, Storage, StorageId, TaskEnd, WriteGuard,
     };
 }
-
-// Internal types and former names, exported so that programs written against earlier versions still compile.
-#[doc(hidden)]
-pub use instructions::mailbox::{Ended, HeartbeatMailbox, IncomingMessage, MessageMeta, OutgoingMessage};
-#[doc(hidden)]
-pub use lease::region_lease::{
-    RegionLeaseHandle as CountdownTaskHandle, RegionLeaseState, RegionLeaseState as CountdownTask,
-};
-#[doc(hidden)]
-pub use metasrv_client::wall_clock_ms;
-#[doc(hidden)]
-pub use response_handler::HandlerGroupExecutor;

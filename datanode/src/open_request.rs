@@ -1,8 +1,8 @@
 //! The argument of [`RegionServer::open_for_writing`](crate::RegionServer::open_for_writing).
 
-use metasrv_core::guard::{self, Rule};
+use metasrv_core::guard::Rule;
 use metasrv_core::id::{Epoch, RegionId};
-use metasrv_core::served::Served;
+use metasrv_core::served::DurableState;
 use metasrv_proto::admin::{self, KeyRange, RegionTarget};
 
 use crate::region_server::RegionPart;
@@ -22,7 +22,7 @@ pub struct OpenRequest {
     /// under later epochs, until the region is reported as open.
     pub take_over: Option<RegionPart>,
     /// Whether the take-over is a merge, which retires its source region. The source of a split continues to
-    /// exist and has its own leader.
+    /// exist and has its own writer.
     pub is_merge: bool,
     /// Id of the metasrv installation that the region belongs to, or 0 if unknown. Region ids repeat across
     /// installations, so a storage should reject a second installation.
@@ -36,9 +36,9 @@ pub struct OpenRequest {
     pub loss_accepted: bool,
     /// The newest state of the region that a datanode has reported through [`Progress`](crate::Progress). If the storage
     /// lacks it, fail with [`RegionError::behind`](crate::RegionError::behind) before you raise the epoch.
-    pub served: Option<Served>,
+    pub served: Option<DurableState>,
     /// The same for the source of the take-over.
-    pub source_served: Option<Served>,
+    pub source_served: Option<DurableState>,
     /// The epoch from which the route has had `range`, for [`FitCheck`](crate::FitCheck). `None` if metasrv names none.
     pub range_epoch: Option<Epoch>,
     /// The creation time of a region outside any keyspace, which tells it from an earlier region with the same id. Record it
@@ -81,16 +81,16 @@ impl OpenRequest {
     /// Returns the epoch under which to fence the source of the take-over, or `None` if there is no
     /// take-over.
     ///
-    /// For a split, this is the part's epoch, because higher epochs belong to the source's own leaders. For a
-    /// merge, it is the request's epoch: the source has no leader any more, and a process that died during an
+    /// For a split, this is the part's epoch, because higher epochs belong to the source's own writers. For a
+    /// merge, it is the request's epoch: the source has no writer any more, and a process that died during an
     /// earlier attempt may already have used the part's epoch.
     pub fn source_epoch(&self) -> Option<Epoch> {
-        let is_own = self.is_merge && guard::enabled(Rule::TakerFencesEndedRegion);
+        let is_own = self.is_merge && Rule::TakerFencesEndedRegion.is_enabled();
         self.take_over.as_ref().map(|part| if is_own { part.epoch.max(self.epoch) } else { part.epoch })
     }
 
     pub(crate) fn from_target(target: &RegionTarget, installation: u64, is_upgrade: bool) -> OpenRequest {
-        let from_wire = |served: admin::Served| Served::new(Epoch(served.epoch), served.position);
+        let from_wire = |served: admin::Served| DurableState::new(Epoch(served.epoch), served.position);
         let request = OpenRequest {
             range: target.range.clone(),
             installation,

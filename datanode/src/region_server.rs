@@ -12,66 +12,41 @@ use crate::open_request::OpenRequest;
 /// largest instruction. The keeper drains it immediately, and senders wait while it is full.
 const EVENT_QUEUE_CAPACITY: usize = 1_024;
 
-/// The start of the message of [`RegionError::behind`]. The released struct cannot gain a field for that case.
-const BEHIND: &str = "the storage is older than metasrv's metadata";
-
-/// The start of the message that refuses an open on the data of another region.
-const OTHER_REGION: &str = "the storage has the data of another region under this id";
-
-/// The start of the message that refuses an open whose route lacks a split or merge.
-const OUTDATED_RANGE: &str = "the storage has newer key ranges than metasrv's metadata";
-
 /// The current role of a region on this datanode. Passed to [`RegionServer::set_role`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RegionRole {
     /// The region is writable. Each write still needs a [`WriteGuard`](crate::WriteGuard).
-    Leader,
-    /// The region is read-only: it has no lease yet, its lease has expired, or it is open as a candidate.
-    Follower,
+    Writer,
+    /// The region has no lease yet, its lease has expired, or it is open as a candidate or a follower.
+    ReadOnly,
     /// Writes to the region were stopped, for example by a migration. They never resume under the current
     /// epoch.
-    Downgrading,
+    Stopped,
 }
 
 impl RegionRole {
     /// Returns the role's name in lower case, as used in logs.
     pub fn name(self) -> &'static str {
         match self {
-            RegionRole::Leader => "leader",
-            RegionRole::Follower => "follower",
-            RegionRole::Downgrading => "downgrading",
+            RegionRole::Writer => "writer",
+            RegionRole::ReadOnly => "read-only",
+            RegionRole::Stopped => "stopped",
         }
     }
 }
 
-/// The purpose for which a region is opened.
+/// Describes a region that [`RegionServer::open`] opens read-only.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum OpenAs {
-    /// Open the region for writing. Writes begin once metasrv grants a lease for the epoch.
-    Leader,
-    /// Open the region read-only, as the target of a migration or as a follower. The current leader keeps
-    /// writing, and a candidate never gets a lease.
-    Candidate,
-}
-
-/// The epoch and purpose with which [`RegionServer::open`] opens a region.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct OpenOptions {
-    /// For a leader, the epoch to write under. For a candidate, the epoch of the region's current leader.
+    /// The epoch of the region's current writer.
     pub epoch: Epoch,
-    /// Whether the region is opened as its leader or as a candidate.
-    pub kind: OpenAs,
 }
 
 impl OpenOptions {
-    /// Returns options that open a region for writing under `epoch`.
-    pub fn leader(epoch: Epoch) -> OpenOptions {
-        OpenOptions { epoch, kind: OpenAs::Leader }
-    }
-
-    /// Returns options that open a region read-only while its current leader writes under `epoch`.
-    pub fn candidate(epoch: Epoch) -> OpenOptions {
-        OpenOptions { epoch, kind: OpenAs::Candidate }
+    /// Returns the options for a region whose current writer has `epoch`.
+    pub fn new(epoch: Epoch) -> OpenOptions {
+        OpenOptions { epoch }
     }
 }
 
@@ -104,47 +79,68 @@ pub struct RegionError {
     /// requested one. metasrv must then choose a higher epoch. It may not know the storage's epoch after a
     /// restore from backup.
     pub storage_epoch: Option<Epoch>,
+    kind: ErrorKind,
+}
+
+/// The failures that metasrv treats differently from all others.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ErrorKind {
+    Behind,
+    OtherRegion,
+    OutdatedRange,
+    Other,
 }
 
 impl RegionError {
     /// Creates an error for a failure other than fencing.
     pub fn new(message: impl Into<String>) -> RegionError {
-        RegionError { message: message.into(), storage_epoch: None }
+        RegionError { message: message.into(), storage_epoch: None, kind: ErrorKind::Other }
     }
 
     /// Creates the error for an open that the storage rejected because another process has opened the region
     /// under `newest`.
     pub fn fenced(newest: Epoch) -> RegionError {
-        RegionError {
-            message: format!("another process has opened the region under epoch {newest}"),
-            storage_epoch: Some(newest),
-        }
+        let message = format!("another process has opened the region under epoch {newest}");
+        RegionError::new(message).with_storage_epoch(Some(newest))
+    }
+
+    /// Sets [`RegionError::storage_epoch`].
+    #[must_use]
+    pub fn with_storage_epoch(self, storage_epoch: Option<Epoch>) -> RegionError {
+        RegionError { storage_epoch, ..self }
     }
 
     /// Creates the error for an open that found the storage in an older state than
     /// [`OpenRequest::served`]. `finding` says what is missing. `metactl status` then offers `metactl recover`.
     pub fn behind(finding: impl std::fmt::Display) -> RegionError {
-        RegionError::new(format!("{BEHIND}: {finding}"))
+        let message = format!("the storage is older than metasrv's metadata: {finding}");
+        RegionError { kind: ErrorKind::Behind, ..RegionError::new(message) }
     }
 
     /// Returns whether [`RegionError::behind`] has created this error.
-    pub(crate) fn is_behind(&self) -> bool {
-        self.message.starts_with(BEHIND)
+    pub fn is_behind(&self) -> bool {
+        self.kind == ErrorKind::Behind
     }
 
     pub(crate) fn other_region(finding: impl std::fmt::Display) -> RegionError {
-        RegionError::new(format!("{OTHER_REGION}: {finding}. `metactl status` names the cure"))
+        let message = format!(
+            "the storage has the data of another region under this id: {finding}. `metactl status` names the cure"
+        );
+        RegionError { kind: ErrorKind::OtherRegion, ..RegionError::new(message) }
     }
 
     pub(crate) fn outdated_range(finding: impl std::fmt::Display) -> RegionError {
-        RegionError::new(format!("{OUTDATED_RANGE}: {finding}. `metactl status` shows the recovery"))
+        let message = format!(
+            "the storage has newer key ranges than metasrv's metadata: {finding}. `metactl status` shows the recovery"
+        );
+        RegionError { kind: ErrorKind::OutdatedRange, ..RegionError::new(message) }
     }
 
     /// Returns the way in which the route contradicts the storage, unless the storage is simply ahead.
     pub(crate) fn misfit(&self) -> admin::Misfit {
-        match self.storage_epoch {
-            None if self.message.starts_with(OTHER_REGION) => admin::Misfit::OtherRegion,
-            None if self.message.starts_with(OUTDATED_RANGE) => admin::Misfit::OutdatedRange,
+        match (self.storage_epoch, self.kind) {
+            (None, ErrorKind::OtherRegion) => admin::Misfit::OtherRegion,
+            (None, ErrorKind::OutdatedRange) => admin::Misfit::OutdatedRange,
             _ => admin::Misfit::Unspecified,
         }
     }
@@ -214,9 +210,7 @@ impl Storage {
 
 /// The storage engine of a datanode. The SDK calls it to open, close and hand over regions.
 ///
-/// Implement [`open_for_writing`](Self::open_for_writing) and the required methods: [`open`](Self::open),
-/// [`close`](Self::close), [`set_role`](Self::set_role), [`flush`](Self::flush) and [`stats`](Self::stats).
-/// They are enough for an engine whose regions open quickly.
+/// The required methods are enough for an engine whose regions open quickly.
 ///
 /// Client reads and writes do not go through this trait. Take a guard from
 /// [`RegionAliveKeeper::write_guard`](crate::RegionAliveKeeper::write_guard) for each batch of writes.
@@ -233,87 +227,64 @@ impl Storage {
 ///
 /// ```text
 /// node A   open_for_writing(5)  ...writes...  flush  end_writes(5)                                 close
-/// node B               open(5, candidate)                        read_up_to  open_for_writing(6)  ...writes...
+/// node B               open(5)                                   read_up_to  open_for_writing(6)  ...writes...
 /// ```
 #[async_trait]
 pub trait RegionServer: Send + Sync + 'static {
-    /// Opens a region read-only, as a candidate. Do not modify the storage, because the current leader is
-    /// still writing. Also called for a region that is already open, with a higher epoch and possibly another
-    /// [`OpenAs`].
+    /// Opens a region read-only, as the target of a migration (a candidate) or as a follower. Do not modify the storage,
+    /// because the region's writer is still active. Also called for a region that is already open, even for writing.
     ///
-    /// The defaults of [`open_for_writing`](Self::open_for_writing), `upgrade` and `take_over` also call this
-    /// method, with [`OpenAs::Leader`]. It must then take steps 1 and 2 of `open_for_writing`.
-    ///
-    /// Fail if the region had a leader before and its data is missing. Opening it empty would hide the loss.
+    /// Fail if the region had a writer before and its data is missing. Opening it empty would hide the loss.
     ///
     /// # Errors
-    /// Return [`RegionError::fenced`] if another process has opened the region under this epoch or a higher
-    /// one. After any error, the SDK closes the region and metasrv repeats the instruction.
+    /// After an error, the SDK closes the region and metasrv repeats the instruction.
     async fn open(&self, region: RegionId, options: OpenOptions) -> Result<(), RegionError>;
 
     /// Opens a region for writing, or raises the epoch of an open region.
     ///
-    /// The SDK makes a datanode the leader of a region only through this method, and admits no write under
+    /// The SDK makes a datanode the writer of a region only through this method, and admits no write under
     /// the request's epoch before it returns. Take these steps in order:
     ///
     /// 1. Durably raise the region's epoch in the storage, so that it rejects writes under lower epochs.
     /// 2. Read the region's data to the end. After step 1, this read finds every write that the previous
-    ///    leader acknowledged, and the storage rejects that leader's later writes.
+    ///    writer acknowledged, and the storage rejects that writer's later writes.
     /// 3. If the request has a take-over, fence its source under [`OpenRequest::source_epoch`], and move the
-    ///    data as described for [`take_over`](RegionServer::take_over).
-    /// 4. Adopt the request's key range. If you implement [`Recovery`](crate::Recovery), also record it.
+    ///    data as described below.
+    /// 4. Adopt the request's key range. If you implement [`Recovery`](crate::Recovery), also record it. Do not serve
+    ///    data outside the range, but keep it: another region may still have to take it over.
     ///
-    /// Fail if the region had a leader before and its data is missing, unless
+    /// Fail if the region had a writer before and its data is missing, unless
     /// [`OpenRequest::loss_accepted`] is set. Opening the region empty would hide the loss.
     ///
-    /// The default implementation calls `accept_loss` if a loss was accepted, then `open` or `upgrade`,
-    /// `take_over` and `set_range`. An override replaces those calls, and `open` is then called only for
-    /// candidates.
+    /// # Take-overs
+    ///
+    /// After the take-over of a `part`, the region must durably hold exactly the key-value pairs of `part.from` within
+    /// `part.range`, and its own pairs outside that range. No data moves if all regions share one storage whose keys do
+    /// not include the region id. Otherwise:
+    ///
+    /// 1. Skip the rest if the region has a marker for this take-over, or for a later one from the same source.
+    ///    Clients may have written to the region since then.
+    /// 2. Read the fenced source to the end, from the storage. A copy in memory is stale if another process has written
+    ///    to that region since.
+    /// 3. Atomically replace the region's pairs in `part.range` and write a marker that names `part.from`
+    ///    **and `part.epoch`**. This step must check the marker again, so that a delayed attempt changes
+    ///    nothing.
+    ///
+    /// Ignore a marker with a lower epoch, which belongs to an earlier take-over. After a restore or an undo,
+    /// a region can take over from the same source twice.
+    ///
+    /// The source may be open on this datanode, on another one, or nowhere. The SDK closes it afterwards, unless this
+    /// datanode hosts it. Never delete the pairs of a merged region before they have been taken over.
     ///
     /// # Errors
     /// Return [`RegionError::fenced`] if another process has opened the region under this epoch or a higher
     /// one. After an error or a panic, the SDK calls [`close`](RegionServer::close), even if the region was
     /// open before. metasrv then repeats the instruction.
-    async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
-        let (region, epoch) = (request.region, request.epoch);
-        if request.loss_accepted {
-            self.accept_loss(region, epoch).await?;
-        }
-        if request.is_upgrade {
-            self.upgrade(region, epoch).await?;
-        } else {
-            self.open(region, OpenOptions::leader(epoch)).await?;
-        }
-        if let Some(part) = &request.take_over {
-            // The source of a merge has no route, so an operator cannot accept its loss separately.
-            if request.loss_accepted && request.is_merge {
-                self.accept_loss(part.from, part.epoch).await?;
-            }
-            self.take_over(region, epoch, part).await?;
-        }
-        if let Some(range) = &request.range {
-            self.set_range(region, epoch, range).await;
-        }
-        Ok(())
-    }
+    async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError>;
 
     /// Returns the optional abilities of this server. The result must be the same on every call.
     fn abilities(&self) -> Abilities<'_> {
         Abilities::default()
-    }
-
-    /// Called when an operator has accepted the loss of the region's writes before this epoch (`metactl
-    /// region accept-loss`).
-    ///
-    /// The next call opens the region as its leader. That open may start from the remaining data, although
-    /// missing data should otherwise make it fail. Do not delete the remaining data. If the region has an
-    /// unfinished merge, this method is also called for the merge's source, before `take_over`. The default
-    /// does nothing.
-    ///
-    /// # Errors
-    /// After an error, the region is not opened and metasrv repeats the instruction.
-    async fn accept_loss(&self, _region: RegionId, _epoch: Epoch) -> Result<(), RegionError> {
-        Ok(())
     }
 
     /// Closes a region and keeps its data. Must succeed if the region is not open.
@@ -352,68 +323,10 @@ pub trait RegionServer: Send + Sync + 'static {
     /// and merge.
     ///
     /// Return `true` only if each write gets its guard from
-    /// [`RegionAliveKeeper::admit`](crate::RegionAliveKeeper::admit), and [`take_over`](Self::take_over) is
-    /// correct for your storage. Called once. The default is `false`.
+    /// [`RegionAliveKeeper::admit`](crate::RegionAliveKeeper::admit), and [`open_for_writing`](Self::open_for_writing)
+    /// carries out take-overs. Called once. The default is `false`.
     fn takes_ranges(&self) -> bool {
         false
-    }
-
-    /// Sets the key range of a region that this datanode leads. Called after the region was opened or its
-    /// epoch was raised, and before it becomes writable.
-    ///
-    /// Do not serve data outside the range, but keep it: another region may still have to take it over.
-    async fn set_range(&self, _region: RegionId, _epoch: Epoch, _range: &KeyRange) {}
-
-    /// Moves the data of a split or merge into a region that is open as a leader under `epoch`.
-    ///
-    /// On success, the region must durably hold exactly the key-value pairs of `part.from` within
-    /// `part.range`, and its own pairs outside that range. Take these steps in order:
-    ///
-    /// 1. Return if the region has a marker for this take-over, or for a later one from the same source.
-    ///    Clients may have written to the region since then.
-    /// 2. If the storage fences, make it reject writes to `part.from` below `part.epoch`.
-    /// 3. Read `part.from` to the end, from the storage. A copy in memory is stale if another process has led
-    ///    that region since.
-    /// 4. Atomically replace the region's pairs in `part.range` and write a marker that names `part.from`
-    ///    **and `part.epoch`**. This step must check the marker again, so that a delayed attempt changes
-    ///    nothing.
-    ///
-    /// Ignore a marker with a lower epoch, which belongs to an earlier take-over. After a restore or an undo,
-    /// a region can take over from the same source twice.
-    ///
-    /// The source region may be open on this datanode, on another one, or nowhere. Never delete pairs outside
-    /// a region's range, or the pairs of a merged region, before they have been taken over.
-    ///
-    /// Keep the default if all regions share one storage whose keys do not include the region id. No data
-    /// moves in that case, so the default only opens `part.from` under `part.epoch` to fence it. The SDK
-    /// closes `part.from` afterwards, unless this datanode hosts it.
-    ///
-    /// # Errors
-    /// After an error, the SDK closes the region and metasrv repeats the instruction.
-    async fn take_over(
-        &self,
-        _region: RegionId,
-        _epoch: Epoch,
-        part: &RegionPart,
-    ) -> Result<(), RegionError> {
-        if !self.storage().is_some_and(|storage| storage.fences) {
-            return Ok(());
-        }
-        match self.open(part.from, OpenOptions::leader(part.epoch)).await {
-            // The source is already fenced: another process has opened it under this epoch or a higher one.
-            Err(RegionError { storage_epoch: Some(stored), .. }) if stored >= part.epoch => Ok(()),
-            opened => opened,
-        }
-    }
-
-    /// Returns a key that divides a region's data into two halves by size, or `None` if there is no such key.
-    ///
-    /// The SDK truncates a long key to the maximum length of a range bound. In a hash keyspace, return a
-    /// hash; if you return a key, the SDK splits at the midpoint of the region's hash range. Prefer
-    /// [`RegionSizes`](crate::RegionSizes), which also detects when a split would not make the region
-    /// smaller.
-    async fn middle(&self, _region: RegionId) -> Option<Vec<u8>> {
-        None
     }
 
     /// Returns whether regions may stay writable after their leases expire, until the storage rejects a
@@ -434,7 +347,7 @@ pub trait RegionServer: Send + Sync + 'static {
         false
     }
 
-    /// Returns the highest epoch under which any process has opened the region as its leader, or 0 if none
+    /// Returns the highest epoch under which any process has opened the region for writing, or 0 if none
     /// has.
     ///
     /// Read the epoch from the storage, not from a cache. The region need not be open.
@@ -445,26 +358,6 @@ pub trait RegionServer: Send + Sync + 'static {
     /// Return an error if the storage is unreachable or does not record epochs. The default always fails.
     async fn newest_epoch(&self, _region: RegionId) -> Result<Epoch, RegionError> {
         Err(RegionError::new("unsupported"))
-    }
-
-    /// The older form of [`end_writes`](Self::end_writes), with 0 in place of `None`. The default
-    /// `end_writes` calls this method, so existing implementations keep working.
-    ///
-    /// # Errors
-    /// As for `end_writes`.
-    #[doc(hidden)]
-    async fn downgrade(&self, region: RegionId, _epoch: Epoch) -> Result<u64, RegionError> {
-        self.flush(region).await.map(|()| 0)
-    }
-
-    /// The older form of [`read_up_to`](Self::read_up_to), with 0 in place of `None`. The default
-    /// `read_up_to` calls this method, so existing implementations keep working.
-    ///
-    /// # Errors
-    /// As for `read_up_to`.
-    #[doc(hidden)]
-    async fn catch_up(&self, _region: RegionId, position: u64) -> Result<u64, RegionError> {
-        Ok(position)
     }
 
     /// Finishes a region's writes under this epoch, on the source of a migration. Returns the position of the
@@ -478,8 +371,8 @@ pub trait RegionServer: Send + Sync + 'static {
     /// # Errors
     /// Return an error if any write is not durable. The region stays read-only here, and metasrv retries or
     /// rolls the migration back.
-    async fn end_writes(&self, region: RegionId, epoch: Epoch) -> Result<Option<Position>, RegionError> {
-        self.downgrade(region, epoch).await.map(Position::new)
+    async fn end_writes(&self, region: RegionId, _epoch: Epoch) -> Result<Option<Position>, RegionError> {
+        self.flush(region).await.map(|()| None)
     }
 
     /// Reads a region that is open as a candidate up to `position`, or to the end for `None`. Returns the
@@ -492,31 +385,20 @@ pub trait RegionServer: Send + Sync + 'static {
     /// Return an error if the region cannot be read. metasrv rolls the migration back.
     async fn read_up_to(
         &self,
-        region: RegionId,
+        _region: RegionId,
         position: Option<Position>,
     ) -> Result<Option<Position>, RegionError> {
-        self.catch_up(region, position.map_or(0, Position::get)).await.map(Position::new)
-    }
-
-    /// Promotes a region that is open as a candidate, or read-only, to leader under a higher epoch.
-    ///
-    /// Only the default [`open_for_writing`](Self::open_for_writing) calls this method. Durably raise the
-    /// storage's epoch, read to the end, and then return. The default calls [`open`](Self::open).
-    ///
-    /// # Errors
-    /// After an error, the SDK closes the region and metasrv repeats the instruction.
-    async fn upgrade(&self, region: RegionId, epoch: Epoch) -> Result<(), RegionError> {
-        self.open(region, OpenOptions::leader(epoch)).await
+        Ok(position)
     }
 }
 
 /// Notifies the SDK that this process has opened or closed a region. Send it through a [`RegionEventSender`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RegionServerEvent {
-    /// The region is open as a leader under this epoch. It becomes writable once metasrv grants a lease for
+    /// The region is open for writing under this epoch. It becomes writable once metasrv grants a lease for
     /// that epoch.
     Registered(RegionId, Epoch),
-    /// The region is open read-only as a candidate. The epoch is that of its current leader.
+    /// The region is open read-only as a candidate. The epoch is that of its current writer.
     RegisteredCandidate(RegionId, Epoch),
     /// The region was closed.
     Deregistered(RegionId),

@@ -109,7 +109,8 @@ impl HandlerGroupExecutor {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
+
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -121,7 +122,7 @@ mod tests {
         }
 
         fn handle(&self, _: &mut ResponseContext<'_>) -> Result<HandleControl, HandlerError> {
-            self.2.lock().unwrap().push(self.0);
+            self.2.lock().push(self.0);
             self.1.map_err(|()| HandlerError { handler: self.0, why: "no".to_owned() })
         }
     }
@@ -135,7 +136,7 @@ mod tests {
         let group = HandlerGroupExecutor::new(names.into_iter().zip(outcomes).map(step).collect());
         group.handle(&HeartbeatResponse::default());
         assert_eq!(group.handled(), 1);
-        let ran = ran.lock().unwrap();
+        let ran = ran.lock();
         ran.clone()
     }
 

@@ -141,9 +141,8 @@ fn read_file(path: &Path) -> Result<(Vec<u8>, Metadata)> {
 }
 
 fn parse(bytes: &[u8]) -> Option<IdFileContent> {
-    let text = str::from_utf8(bytes).ok().filter(|text| text.len() as u64 <= MAX_FILE_BYTES)?;
-    // Some editors add a byte order mark.
-    let text = text.trim_start_matches('\u{feff}').trim();
+    let (text, ..) = encoding_rs::UTF_8.decode(bytes);
+    let text = (bytes.len() as u64 <= MAX_FILE_BYTES).then(|| text.trim())?;
     if let Some(name) = text.strip_prefix("name ") {
         let storage = Storage { id: name.trim().to_owned(), fences: false };
         return storage.id_violation().is_none().then_some(IdFileContent::Name(storage.id));

@@ -11,6 +11,7 @@
 //! # struct MyRegions;
 //! # #[async_trait]
 //! # impl RegionServer for MyRegions {
+//! #     async fn open_for_writing(&self, _: &OpenRequest) -> Result<(), RegionError> { Ok(()) }
 //! #     async fn open(&self, _: RegionId, _: OpenOptions) -> Result<(), RegionError> { Ok(()) }
 //! #     async fn close(&self, _: RegionId) -> Result<(), RegionError> { Ok(()) }
 //! #     async fn set_role(&self, _: RegionId, _: Epoch, _: RegionRole) {}
@@ -91,7 +92,9 @@ impl TestMetasrv {
 
     /// Returns the configuration for a client of this metasrv.
     pub fn config(&self, role: Role, id: u64) -> MetaClientConfig {
-        MetaClientConfig { dialer: self.dialer.clone(), ..MetaClientConfig::new([ADDR], role, id) }
+        let mut config = MetaClientConfig::new([ADDR], role, id);
+        config.dialer = self.dialer.clone();
+        config
     }
 
     /// Returns a client with the frontend role, for routers and route caches.
@@ -192,7 +195,7 @@ impl TestMetasrv {
     /// instead. A split gives the new region the same followers, and a restarted datanode gets its copies back.
     ///
     /// # Errors
-    /// The datanode leads the region or does not offer [`Following`](crate::Following), or the copy fails.
+    /// The datanode owns the region or does not offer [`Following`](crate::Following), or the copy fails.
     pub async fn add_follower(&self, region: RegionId, node: u64) -> Result<(), TestError> {
         self.shared.with(|leader| leader.add_follower(region, NodeId(node))).map_err(TestError)?;
         self.warm(region, node).await

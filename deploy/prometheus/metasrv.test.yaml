@@ -670,7 +670,6 @@ tests:
       - {series: 'metasrv_followers{job="metasrv",instance="b:3003",state="wanted"}', values: '0x70'}
       - {series: 'metasrv_followers{job="metasrv",instance="b:3003",state="warm"}', values: '0x70'}
       - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="followers_missing"}', values: '1x70'}
-      - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="followers_unsupported"}', values: '1x70'}
     promql_expr_test:
       - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
         eval_time: 45m

@@ -4,7 +4,7 @@
 //! `datanode/object/src/{served,identity}.rs`, `datanode/reference/src/region.rs` and `metasrv/control/src/monitors/recovery/`.
 
 use metasrv_core_proof::id::Epoch;
-use metasrv_core_proof::served::{Served, required};
+use metasrv_core_proof::served::{DurableState, required};
 use stateright::Property;
 
 use crate::model::{Bounded, Specification};
@@ -53,7 +53,7 @@ struct Storage {
     /// Writers of lower epochs are refused.
     fence: Epoch,
     /// The last open for writing, and the number of writes since.
-    state: Served,
+    state: DurableState,
     data: Writes,
 }
 
@@ -72,8 +72,8 @@ struct Metadata {
     epoch: Epoch,
     place: Place,
     /// The state in the route, and the last report.
-    routed: Option<Served>,
-    reported: Option<Served>,
+    routed: Option<DurableState>,
+    reported: Option<DurableState>,
     /// The writes that the reports stand for.
     promised: Writes,
 }
@@ -126,7 +126,7 @@ impl Specification for Bounds {
                 let storage = world.at(place).filter(|storage| storage.fence < epoch)?;
                 storage.fence = epoch;
                 if model.makes(Slip::FenceCountsAsOpen) {
-                    storage.state = Served::new(epoch, 0);
+                    storage.state = DurableState::new(epoch, 0);
                 }
             }
             Step::Writes => {
@@ -210,7 +210,7 @@ impl Copies {
         let is_behind = required(epoch, routed, reported).is_some_and(|served| served.is_missing_from(found));
         let is_refused = is_behind && !self.makes(Slip::OpenSkipsServed);
         if !is_refused || self.makes(Slip::RefusedOpenRecordsEpoch) {
-            (storage.fence, storage.state) = (epoch, Served::new(epoch, 0));
+            (storage.fence, storage.state) = (epoch, DurableState::new(epoch, 0));
         }
         let data = storage.data;
         if !is_refused {

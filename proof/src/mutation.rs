@@ -3,7 +3,7 @@
 //! A mutation disables a safety rule of the core, or injects a bug into a model. Its search runs on one thread, so the
 //! numbers of states and steps are reproducible.
 
-use metasrv_core_proof::guard::{self, Rule, Safeguard};
+use metasrv_core_proof::guard::Rule;
 
 use crate::copies::{self, Copies};
 use crate::dropped::{self, DroppedKeyspaces};
@@ -292,8 +292,6 @@ pub const SCOPES: [Scope; 36] = [
 pub enum Mutation {
     /// A safety rule of the core is disabled.
     Without(Rule),
-    /// A safeguard of the core is disabled.
-    WithoutSafeguard(Safeguard),
     /// A bug is injected into the model's copy of the code around the core.
     With(Slip),
 }
@@ -302,15 +300,13 @@ impl Mutation {
     /// Returns all mutations.
     pub fn all() -> impl Iterator<Item = Mutation> {
         let rules = Rule::MODEL.iter().copied().map(Mutation::Without);
-        let safeguards = Safeguard::MODEL.iter().copied().map(Mutation::WithoutSafeguard);
-        rules.chain(safeguards).chain(Slip::ALL.iter().copied().map(Mutation::With))
+        rules.chain(Slip::ALL.iter().copied().map(Mutation::With))
     }
 
     /// Returns the name of the rule or bug.
     pub fn name(self) -> &'static str {
         match self {
             Mutation::Without(rule) => rule.name(),
-            Mutation::WithoutSafeguard(safeguard) => safeguard.name(),
             Mutation::With(slip) => slip.name(),
         }
     }
@@ -319,7 +315,6 @@ impl Mutation {
     pub fn says(self) -> &'static str {
         match self {
             Mutation::Without(rule) => rule.says(),
-            Mutation::WithoutSafeguard(safeguard) => safeguard.says(),
             Mutation::With(slip) => slip.says(),
         }
     }
@@ -354,55 +349,42 @@ impl Mutation {
                 | Rule::NewEpochResetsLag
                 | Rule::LagCountsFromStart
                 | Rule::FollowerReadChecksEpoch => TAILED,
+                Rule::SlowLeaderGetsTime | Rule::SuccessorIsPrompt | Rule::HandOverIsTriedOnce => OVERLOADED,
+                Rule::SlowStopIsNotUndone | Rule::SlowStopOutlastsLease | Rule::SlowFlushIsAwaited => {
+                    MIGRATES
+                }
+                Rule::LongLeaseIsRecordedFirst
+                | Rule::LongLeaseIsWaitedFor
+                | Rule::LoweringCountsAtOnce
+                | Rule::UnrecordedLeasesAreLong => LENGTHENED,
+                Rule::ColdLeaderHolds
+                | Rule::StampsShowRollback
+                | Rule::RollCallIsComplete
+                | Rule::RollCallListens
+                | Rule::WitnessIsRecorded
+                | Rule::HoldCoversOtherSettings => ROLLED_BACK,
+                Rule::DroppedHoldersAreAwaited
+                | Rule::DropCoversEarlierTerms
+                | Rule::DropIsRecordedFirst
+                | Rule::DropOutlivesLeader
+                | Rule::HoldOutlivesLeader => RECREATED,
+                Rule::UsedStorageIsNotExempted | Rule::ExemptionEndsIfAllFence | Rule::ExemptionBarsOlder => {
+                    EXEMPTED
+                }
                 // The remaining rules of `Rule::MODEL` concern region sets. Rules outside that list are not searched.
                 _ => SETS,
             },
-            Mutation::WithoutSafeguard(Safeguard::DigestMatchesRoutes) => SETS,
-            Mutation::WithoutSafeguard(
-                Safeguard::SlowLeaderGetsTime | Safeguard::SuccessorIsPrompt | Safeguard::HandOverIsTriedOnce,
-            ) => OVERLOADED,
-            Mutation::WithoutSafeguard(
-                Safeguard::SlowStopIsNotUndone
-                | Safeguard::SlowStopOutlastsLease
-                | Safeguard::SlowFlushIsAwaited,
-            ) => MIGRATES,
-            Mutation::WithoutSafeguard(
-                Safeguard::LongLeaseIsRecordedFirst
-                | Safeguard::LongLeaseIsWaitedFor
-                | Safeguard::LoweringCountsAtOnce
-                | Safeguard::UnrecordedLeasesAreLong,
-            ) => LENGTHENED,
-            Mutation::WithoutSafeguard(
-                Safeguard::ColdLeaderHolds
-                | Safeguard::StampsShowRollback
-                | Safeguard::RollCallIsComplete
-                | Safeguard::RollCallListens
-                | Safeguard::WitnessIsRecorded
-                | Safeguard::HoldCoversOtherSettings,
-            ) => ROLLED_BACK,
-            Mutation::WithoutSafeguard(
-                Safeguard::DroppedHoldersAreAwaited
-                | Safeguard::DropCoversEarlierTerms
-                | Safeguard::DropIsRecordedFirst
-                | Safeguard::DropOutlivesLeader
-                | Safeguard::HoldOutlivesLeader,
-            ) => RECREATED,
-            Mutation::WithoutSafeguard(_) => EXEMPTED,
             Mutation::With(slip) => scope_of_slip(slip),
         }
     }
 
     /// Searches this mutation's scope with the mutation applied.
     pub fn search(self) -> Outcome {
-        let (without, safeguard, slip) = match self {
-            Mutation::Without(rule) => (Some(rule), None, None),
-            Mutation::WithoutSafeguard(safeguard) => (None, Some(safeguard), None),
-            Mutation::With(slip) => (None, None, Some(slip)),
+        let (without, slip) = match self {
+            Mutation::Without(rule) => (Some(rule), None),
+            Mutation::With(slip) => (None, Some(slip)),
         };
-        guard::remove_safeguard(safeguard);
-        let outcome = search_in(self.scope(), without, slip, Effort { threads: 1, most: Some(BUDGET) });
-        guard::remove_safeguard(None);
-        outcome
+        search_in(self.scope(), without, slip, Effort { threads: 1, most: Some(BUDGET) })
     }
 
     /// Formats this mutation and its outcome as a row of the table that `make mutations-of-model` prints.

@@ -3,7 +3,7 @@
 // A test fails by panicking.
 #![allow(clippy::unwrap_used, clippy::panic)]
 
-use metasrv_core_proof::sharding::{Auto, Found, Reason, Still, Why};
+use metasrv_core_proof::sharding::{Auto, Reason, SchedulingPause, SplitKeyResult, Trigger};
 use metasrv_proof::sharding::load::Load;
 use metasrv_proof::sharding::report::Report;
 use metasrv_proof::sharding::{Instant, Setup, minutes, run};
@@ -48,7 +48,7 @@ fn advice_names_the_first_steps_and_changes_nothing() {
     assert_eq!(steps(&advised), 0);
     assert!(advised.iter().all(|instant| instant.regions == 96 && instant.hottest == advised[0].hottest));
     let first = advised.iter().find_map(|instant| instant.advice.as_ref()?.advised.first()).unwrap();
-    let Why::Hot { load, mean } = first.why else { panic!("{first:?}") };
+    let Trigger::Hot { load, mean } = first.why else { panic!("{first:?}") };
     assert!(load > 3 * mean, "{first}");
     assert!(first.to_string().starts_with("split region 0: the region's load of "), "{first}");
 }
@@ -59,13 +59,13 @@ fn one_hot_key_is_explained_and_rarely_asked_for() {
     let run = run(&Setup { seconds: 3 * 3600, ..Setup::new(Load::OneKey, 1) });
     for hour in 0..3 {
         let within = run.iter().filter(|instant| minutes(instant.at) / 60 == hour);
-        let found: Vec<&Found> = within.flat_map(|instant| &instant.found).collect();
+        let found: Vec<&SplitKeyResult> = within.flat_map(|instant| &instant.found).collect();
         assert!((1..=6).contains(&found.len()), "{} splits were tried in an hour", found.len());
-        assert!(found.iter().all(|found| **found == Found::OneKey { percent: 100 }));
+        assert!(found.iter().all(|found| **found == SplitKeyResult::OneKey { percent: 100 }));
     }
     let last = run.iter().rev().find_map(|instant| Some((instant.advice.as_ref()?, instant.at))).unwrap();
     let hottest = last.0.left_alone.first().unwrap();
-    assert!(matches!(hottest.reason, Reason::NoBound { found: Found::OneKey { percent: 100 }, .. }));
+    assert!(matches!(hottest.reason, Reason::NoBound { found: SplitKeyResult::OneKey { percent: 100 }, .. }));
     assert!(
         hottest.describe(last.1).contains("one key had 100 % of its load"),
         "{}",
@@ -85,7 +85,7 @@ fn even_load_and_maintenance_bring_no_step() {
     for load in
         [Load::Zipf, Load::HotRange, Load::TimeZones, Load::Ascending, Load::HotPart(192), Load::OneKey]
     {
-        let still = Some(Still::Maintenance);
+        let still = Some(SchedulingPause::Maintenance);
         let run = run(&Setup { seconds: 3600, still, ..Setup::new(load, 1) });
         assert_eq!(steps(&run), 0, "{load:?}");
         let mut advice = run.iter().filter_map(|instant| instant.advice.as_ref());

@@ -137,11 +137,6 @@ impl KeyIndex {
         self.ranges.set(region_id, range);
     }
 
-    #[doc(hidden)]
-    pub fn hear(&mut self, region_id: u64, range: Option<&KeyRange>) {
-        self.set_range(region_id, range)
-    }
-
     /// Returns the key range of a region, or `None` if the region is not in the index.
     pub fn range(&self, region_id: u64) -> Option<&PackedRange> {
         self.ranges.get(region_id)

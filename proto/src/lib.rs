@@ -40,8 +40,6 @@ pub mod metasrv {
 
 pub use greptime::v1::meta;
 pub use metasrv::v1 as admin;
-#[doc(hidden)]
-pub use udp_renewal as lane;
 
 /// The encoded `FileDescriptorSet` of all `.proto` files, for gRPC reflection.
 pub const DESCRIPTOR: &[u8] = include_bytes!("generated/descriptor.bin");
@@ -72,7 +70,7 @@ pub mod code {
 pub const ACTOR_KEY: &str = "metasrv-actor";
 
 /// Binary metadata key with the actor's name in UTF-8. Callers send it in addition to [`ACTOR_KEY`] if the name
-/// is not ASCII, because older replicas read only that key.
+/// is not ASCII, which that key cannot carry.
 pub const ACTOR_UTF8_KEY: &str = "metasrv-actor-bin";
 
 /// The gRPC metadata key for the interface through which the actor made a call. The only value is `console`.

@@ -88,20 +88,10 @@ impl Key {
         Key([key as u64, (key >> 64) as u64])
     }
 
-    #[doc(hidden)]
-    pub fn of_session(&self, named: &Datagram) -> Key {
-        self.for_session(named)
-    }
-
     /// Returns whether the datagram's MAC is valid for this key. The MAC is compared as one integer, so the
     /// timing does not reveal a partial match.
     pub fn verify(&self, bytes: &[u8; BYTES]) -> bool {
         bytes.split_last_chunk().is_some_and(|(body, sum)| self.mac(body) == u128::from_le_bytes(*sum))
-    }
-
-    #[doc(hidden)]
-    pub fn has_signed(&self, bytes: &[u8; BYTES]) -> bool {
-        self.verify(bytes)
     }
 
     fn mac(&self, bytes: &[u8]) -> u128 {

@@ -215,12 +215,6 @@ fn take<'a>(bytes: &mut &'a [u8], length: u64) -> Result<&'a [u8], WeighError> {
 
 include!("generated/shapes.rs");
 
-// Names in released versions.
-#[doc(hidden)]
-pub use MAX_DECODED_BYTES as MOST;
-#[doc(hidden)]
-pub use MAX_UNCHECKED_BYTES as LIGHT;
-
 #[cfg(test)]
 mod tests {
     use prost::Message as _;

@@ -170,10 +170,6 @@ fn with_hint(rule: String, meant: Option<String>) -> String {
     }
 }
 
-// Names in released versions.
-#[doc(hidden)]
-pub use suggest_address as meant;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -11,7 +11,7 @@ use std::path::Path;
 use crate::path::expand_home;
 use crate::program::Program;
 use crate::source::Problem;
-use crate::text::{clean, is_blank, without_comment};
+use crate::text::{clean, is_blank};
 
 /// Largest edit distance at which an unknown variable counts as a misspelling of a known one.
 const MAX_EDIT_DISTANCE: usize = 2;
@@ -47,11 +47,8 @@ impl Environment {
             let Some(name) = name.to_str() else { continue };
             let subject = format!("environment variable {name}");
             if is_known(name) {
-                let setting = program.settings.iter().find(|setting| program.variable(setting.name) == name);
-                // The variables that are no settings name files.
-                let placeholder = setting.map_or("FILE", |setting| setting.value);
                 let text = value.to_str().ok_or("is not valid UTF-8");
-                match text.and_then(|text| variable_value(text, placeholder)) {
+                match text.and_then(variable_value) {
                     Ok("") => {}
                     Ok(text) => {
                         found.values.insert(name.to_owned(), text.to_owned());
@@ -97,44 +94,25 @@ impl Environment {
     }
 }
 
-/// Returns a variable's value without quotes and a trailing comment. `placeholder` is that of its setting.
+/// Returns a variable's value without its quotes.
 ///
 /// # Errors
-/// The `#` could also be a part of the value. The message omits the value, which may hold a password.
-fn variable_value<'a>(text: &'a str, placeholder: &str) -> Result<&'a str, &'static str> {
-    let before = without_comment(text);
-    let (whole, value) = (clean(text), clean(before));
-    let Some(comment) = text.get(before.len()..).and_then(|rest| rest.strip_prefix('#')) else {
-        return Ok(whole);
-    };
-    let is_quoted = value != before.trim_matches(is_blank);
-    // Nobody who writes `disk #2` means a comment.
-    let looks_like_comment = comment.chars().next().is_none_or(is_blank);
-    let exists = |text: &str| Path::new(&expand_home(text.strip_prefix("file://").unwrap_or(text))).exists();
-    if matches!(placeholder, "DIR" | "FILE") || value.starts_with("file://") {
-        if exists(whole) {
-            Ok(whole)
-        } else if is_quoted || looks_like_comment && (value.is_empty() || exists(value)) {
-            Ok(value)
-        } else {
-            Err(
-                "has a ` #` that may start a comment, or belong to the path. Remove the comment, or create the \
-                 path first, or pass it as a flag",
-            )
-        }
-    } else if is_quoted || !is_free_text(placeholder) || looks_like_comment {
+/// The value has typographic quotes, or what may be a comment, which systemd and Docker do not remove. The message omits the
+/// value, which may hold a password.
+fn variable_value(text: &str) -> Result<&str, &'static str> {
+    let value = clean(text);
+    let is_quoted = value != text.trim_matches(is_blank);
+    if is_quoted || Path::new(&expand_home(value.strip_prefix("file://").unwrap_or(value))).exists() {
         Ok(value)
-    } else {
+    } else if value.starts_with(['“', '‘', '„', '`']) {
+        Err("has typographic quotes. Remove them")
+    } else if text.contains(" #") || text.contains("\t#") {
         Err(
-            "has a ` #` that may start a comment, or belong to the value. Remove the comment, or pass the value as \
-             a flag. In a URL, write `%20%23`",
+            "has a ` #` that may start a comment. Remove the comment, or pass the value as a flag. In a URL, write `%20%23`",
         )
+    } else {
+        Ok(value)
     }
-}
-
-/// Returns whether a setting's values can contain ` #`, unlike numbers, addresses and fixed words.
-fn is_free_text(placeholder: &str) -> bool {
-    matches!(placeholder, "NAME" | "USER" | "URL" | "PATH" | "/PREFIX")
 }
 
 /// Returns whether Kubernetes or Docker injected a variable for a service whose name starts with the
@@ -196,18 +174,16 @@ mod tests {
 
     /// Tries each kind of path with each form of comment, before and after either reading of it exists.
     #[test]
-    fn a_path_is_cut_only_at_a_certain_comment() {
+    fn a_path_with_a_possible_comment_must_exist_or_be_quoted() {
         let kinds = [("METASRV_EMBEDDED", ""), ("METASRV_CONFIG", ""), ("METASRV_STORE", "file://")];
         for (name, scheme) in kinds {
-            for (tail, is_comment) in [(" #2", false), ("\t#old", false), (" # data", true), (" #", true)] {
+            for tail in [" #2", "\t#old", " # data", " #"] {
                 let parent = tempfile::tempdir().unwrap();
                 let disk = parent.path().join("disk").display().to_string();
-                let (short, whole) = (format!("{scheme}{disk}"), format!("{scheme}{disk}{tail}"));
+                let whole = format!("{scheme}{disk}{tail}");
+                std::fs::create_dir(&disk).unwrap();
                 assert_eq!(value_of(name, &whole), None, "{whole}");
                 assert_eq!(value_of(name, &format!("\"{whole}\"")), Some(whole.clone()));
-                assert_eq!(value_of(name, &format!("\"{short}\"{tail}")), Some(short.clone()));
-                std::fs::create_dir(&disk).unwrap();
-                assert_eq!(value_of(name, &whole), is_comment.then_some(short), "{whole}");
                 std::fs::create_dir(format!("{disk}{tail}")).unwrap();
                 assert_eq!(value_of(name, &whole), Some(whole));
             }
@@ -215,16 +191,10 @@ mod tests {
     }
 
     #[test]
-    fn other_text_is_cut_only_at_a_certain_comment() {
-        for (name, text, value) in [
-            ("METASRV_REGION_LEASE", "9s #longer", Some("9s")),
-            ("METASRV_NAME", "rack # the first", Some("rack")),
-            ("METASRV_NAME", "rack#2", Some("rack#2")),
-            ("METASRV_NAME", "rack #2", None),
-            ("METASRV_STORE", "s3://shop/disk #2", None),
-            ("METASRV_STORE", "s3://shop/disk # the second", Some("s3://shop/disk")),
-        ] {
-            assert_eq!(value_of(name, text).as_deref(), value, "{text}");
+    fn a_comment_or_typographic_quotes_never_become_part_of_a_value() {
+        assert_eq!(value_of("METASRV_NAME", "rack#2").as_deref(), Some("rack#2"));
+        for text in ["rack #2", "rack # the first", "\"rack\" # the first", " # unset", "“rack”"] {
+            assert_eq!(value_of("METASRV_NAME", text), None, "{text}");
         }
     }
 

@@ -3,15 +3,15 @@
 //!
 //! Each error message states the problem and what to write instead. The message begins with the setting's
 //! name, value and source, which [`Settings::subject`] supplies.
+//!
+//! This crate is internal, and can change in any release.
 
 pub mod address;
 pub mod build;
-#[doc(hidden)]
 pub mod bundle;
 mod environment;
 pub mod escape;
 mod log_filter;
-mod moved_modules;
 pub mod path;
 mod program;
 pub mod shell;

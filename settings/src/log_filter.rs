@@ -35,10 +35,7 @@ pub fn log_filter(text: &str) -> Result<String, String> {
 
 /// The filter as it is applied: a bare `debug` or `trace` holds for the crates of metasrv and the datanode. Libraries, which log each frame of
 /// HTTP/2 at these levels, stay at `info` unless a rule names them.
-///
-/// Rules that name a module by its path in a released version also apply to its present path.
 pub fn without_libraries(filter: &str) -> String {
-    let filter = &crate::moved_modules::with_present_paths(filter);
     let (bare, rules): (Vec<&str>, Vec<&str>) = filter.split(',').partition(|part| LEVELS.contains(part));
     match bare.last() {
         Some(level @ (&"debug" | &"trace")) => {

@@ -78,9 +78,4 @@ impl Program {
         };
         self.settings.iter().filter_map(|setting| Some((setting.name, text(setting)?))).collect()
     }
-
-    #[doc(hidden)]
-    pub fn said(&self, matches: &ArgMatches) -> BTreeMap<&'static str, String> {
-        self.flag_values(matches)
-    }
 }

@@ -77,12 +77,6 @@ impl Settings {
         settings
     }
 
-    /// The former name of [`Self::with_defaults`], kept for programs written against a released version.
-    #[doc(hidden)]
-    pub fn of(program: &Program) -> Settings {
-        Self::with_defaults(program)
-    }
-
     /// Sets a value, replacing any earlier one. Surrounding whitespace and quotes are removed.
     pub fn set(&mut self, name: &'static str, text: &str, source: Source) {
         self.values.insert(name, Value { text: clean(text).to_owned(), source });

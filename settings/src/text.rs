@@ -1,37 +1,16 @@
-//! Removes quotes, whitespace and encoding artifacts from setting values and files.
+//! Decodes text files, and removes quotes and whitespace from the values of settings.
 //!
-//! `docker --env-file` keeps quotes, Windows ends lines with a carriage return, text copied from a web page
-//! has non-breaking spaces, and some editors add a byte-order mark.
-
-/// Opening and closing quotes that may surround a value, including the typographic ones that editors
-/// substitute.
-const QUOTES: [(char, char); 5] = [('"', '"'), ('\'', '\''), ('`', '`'), ('“', '”'), ('‘', '’')];
+//! `docker --env-file` keeps quotes, and Windows ends lines with a carriage return.
 
 /// Returns `text` without surrounding whitespace, invisible characters and one pair of quotes.
 pub fn clean(text: &str) -> &str {
     let bare = text.trim_matches(is_blank);
-    let inside = QUOTES.iter().find_map(|(open, close)| {
-        let inside = bare.strip_prefix(*open)?.strip_suffix(*close)?;
+    let inside = ['"', '\''].into_iter().find_map(|quote| {
+        let inside = bare.strip_prefix(quote)?.strip_suffix(quote)?;
         // Keep the quotes of `"a","b"`, which is a list of two values.
-        (!inside.contains([*open, *close])).then_some(inside)
+        (!inside.contains(quote)).then_some(inside)
     });
     inside.map_or(bare, |inside| inside.trim_matches(is_blank))
-}
-
-/// Returns `text` without a trailing ` # comment`, which systemd and `docker --env-file` leave in the value of
-/// a variable. A `#` inside quotes, or without whitespace before it, is part of the value.
-pub(crate) fn without_comment(text: &str) -> &str {
-    let start = text.len() - text.trim_start_matches(is_blank).len();
-    let quoted_until = QUOTES.iter().find_map(|(open, close)| {
-        let inside = text.get(start..)?.strip_prefix(*open)?;
-        Some(start + open.len_utf8() + inside.find(*close)?)
-    });
-    let starts_comment = |at: &usize| {
-        quoted_until.is_none_or(|end| *at > end)
-            && text.get(..*at).is_some_and(|before| before.ends_with(is_blank))
-    };
-    let comment = text.match_indices('#').map(|(at, _)| at).find(starts_comment);
-    comment.and_then(|at| text.get(..at)).unwrap_or(text)
 }
 
 /// Returns whether a character is whitespace or otherwise invisible.
@@ -41,42 +20,20 @@ pub(crate) fn is_blank(character: char) -> bool {
         || matches!(character, '\u{feff}' | '\u{ad}' | '\u{2060}' | '\u{200b}'..='\u{200f}')
 }
 
-/// Decodes a settings file as UTF-8, or as UTF-16 if it has that byte-order mark. Normalizes line endings and
-/// non-breaking spaces.
+/// Decodes a file as UTF-8, or as UTF-16 if it has that byte-order mark.
 ///
 /// # Errors
-/// The file has another encoding. The message explains how to fix that.
+/// The file has another encoding. The message names the line.
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
-    let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
-        _ => match std::str::from_utf8(bytes) {
-            Ok(text) if text.contains('\0') => {
-                return Err(encoding_error("contains null bytes, and is probably UTF-16"));
-            }
-            Ok(text) => text.to_owned(),
-            Err(error) => {
-                let before = bytes.get(..error.valid_up_to()).unwrap_or_default();
-                let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
-                return Err(encoding_error(&format!("is not UTF-8 in line {line}")));
-            }
-        },
-    };
-    let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
-    Ok(text.replace("\r\n", "\n").replace('\r', "\n").replace(['\u{a0}', '\u{202f}'], " "))
-}
-
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
-    let (pairs, rest) = bytes.as_chunks::<2>();
-    let text = String::from_utf16(&pairs.iter().map(|pair| unit(*pair)).collect::<Vec<_>>());
-    match text {
-        Ok(text) if rest.is_empty() => Ok(text),
-        _ => Err(encoding_error("has a UTF-16 byte-order mark, but is not valid UTF-16")),
+    let (text, encoding, has_errors) = encoding_rs::UTF_8.decode(bytes);
+    let is_invalid =
+        |line: &str| line.contains('\0') || has_errors && line.contains(char::REPLACEMENT_CHARACTER);
+    match text.lines().position(is_invalid) {
+        Some(index) => {
+            Err(format!("is not {} text in line {}: save it as UTF-8", encoding.name(), index + 1))
+        }
+        None => Ok(text.into_owned()),
     }
-}
-
-fn encoding_error(what: &str) -> String {
-    format!("{what}: save it as UTF-8")
 }
 
 #[cfg(test)]
@@ -94,7 +51,6 @@ mod tests {
             "\u{a0}info\u{a0}",
             "\"info\"",
             "'info'",
-            "“info”",
             "\" info \"\r",
             "\tinfo\u{200b}",
         ] {
@@ -108,21 +64,7 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_trailing_comment_is_removed() {
-        for (written, value) in [
-            ("/var/lib/metasrv # data", "/var/lib/metasrv"),
-            ("9s\t#longer # than usual\r", "9s"),
-            ("\"a # b\" # c", "a # b"),
-            (" # unset", ""),
-            ("rack#2", "rack#2"),
-            ("#2", "#2"),
-        ] {
-            assert_eq!(clean(without_comment(written)), value, "{written:?}");
-        }
-    }
-
-    /// Checks that common encodings and line endings decode to the same text, and that the error for others
+    /// Checks that common encodings decode to the same text, and that the error for others
     /// recommends UTF-8.
     #[test]
     fn a_file_is_read_as_editors_save_it() {
@@ -133,9 +75,6 @@ mod tests {
         let saved = [
             text.as_bytes().to_vec(),
             format!("\u{feff}{text}").into_bytes(),
-            text.replace('\n', "\r\n").into_bytes(),
-            text.replace('\n', "\r").into_bytes(),
-            text.replace(' ', "\u{a0}").into_bytes(),
             utf16(u16::to_le_bytes),
             utf16(u16::to_be_bytes),
         ];

@@ -4,6 +4,9 @@
 use std::str::FromStr;
 use std::time::Duration;
 
+use bytesize::ByteSize;
+use clap::Command;
+use clap::builder::{BoolishValueParser, TypedValueParser as _};
 use jiff::civil::date;
 use jiff::fmt::friendly::{SpanParser, SpanPrinter};
 
@@ -67,28 +70,16 @@ pub fn format_duration(duration: Duration) -> String {
 /// The text is not a size, or the size overflows a `u64`.
 pub fn bytes(text: &str) -> Result<u64, String> {
     const HOW: &str = "write a number with KiB, MiB, GiB or TiB (or kB, MB, GB, TB), such as 10GiB";
-    let text = clean(text);
-    let (number, unit) =
-        text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
-    let unit: u128 = match unit.trim_start().to_lowercase().as_str() {
-        // Without a larger unit, the period in `10.000` is more likely a thousands separator.
-        "" | "b" | "byte" | "bytes" if !number.contains('.') => 1,
-        "kb" => 1_000,
-        "mb" => 1_000_000,
-        "gb" => 1_000_000_000,
-        "tb" => 1_000_000_000_000,
-        "pb" => 1_000_000_000_000_000,
-        "kib" => 1 << 10,
-        "mib" => 1 << 20,
-        "gib" => 1 << 30,
-        "tib" => 1 << 40,
-        "pib" => 1 << 50,
-        _ => return Err(HOW.to_owned()),
-    };
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let digits: u64 = format!("{whole}{fraction}").parse().map_err(|_| HOW.to_owned())?;
-    let scale = u32::try_from(fraction.len()).ok().and_then(|places| 10_u128.checked_pow(places));
-    u64::try_from(u128::from(digits) * unit / scale.ok_or(HOW)?).map_err(|_| "is too large".to_owned())
+    let text = clean(text).to_lowercase();
+    // `10G` could be decimal or binary, and the period in `10.000` could separate thousands.
+    if !["kb", "mb", "gb", "tb", "pb", "ib"].iter().any(|unit| text.ends_with(unit)) {
+        return number(text.trim_end_matches("bytes").trim_end_matches('b')).map_err(|_| HOW.to_owned());
+    }
+    match text.parse() {
+        Ok(ByteSize(u64::MAX)) => Err("is too large".to_owned()),
+        Ok(ByteSize(bytes)) => Ok(bytes),
+        Err(_) => Err(HOW.to_owned()),
+    }
 }
 
 /// Parses a datanode's id in any form that the tools print: `3`, `d3`, `datanode-3` or `datanode 3`. Also
@@ -149,14 +140,11 @@ fn without_noun(text: &str, nouns: &[&str]) -> String {
 /// # Errors
 /// `0x` is not followed by pairs of hexadecimal digits.
 pub fn key(text: &str) -> Result<Vec<u8>, String> {
-    let Some(digits) = text.strip_prefix("0x") else { return Ok(text.as_bytes().to_vec()) };
-    let wrong = || "0x must be followed by pairs of hexadecimal digits".to_owned();
-    let pairs = digits.as_bytes().chunks(2).map(|pair| {
-        let pair = std::str::from_utf8(pair).ok().filter(|pair| pair.len() == 2 && !pair.starts_with('+'));
-        pair.and_then(|pair| u8::from_str_radix(pair, 16).ok()).ok_or_else(wrong)
-    });
-    let key: Vec<u8> = pairs.collect::<Result<_, _>>()?;
-    if key.is_empty() { Err(wrong()) } else { Ok(key) }
+    if !text.starts_with("0x") {
+        return Ok(text.as_bytes().to_vec());
+    }
+    let key = const_hex::decode(text).ok().filter(|key| !key.is_empty());
+    key.ok_or_else(|| "0x must be followed by pairs of hexadecimal digits".to_owned())
 }
 
 /// Parses a key for a command that has the flag `--text`. With that flag, `is_text`, a leading `0x` is part
@@ -176,11 +164,8 @@ pub fn key_argument(text: &str, is_text: bool) -> Result<Vec<u8>, String> {
 /// # Errors
 /// The text is not a known spelling of true or false.
 pub fn boolean(text: &str) -> Result<bool, String> {
-    match clean(text).to_lowercase().as_str() {
-        "true" | "1" | "yes" | "on" | "y" | "t" | "enabled" => Ok(true),
-        "false" | "0" | "no" | "off" | "n" | "f" | "disabled" => Ok(false),
-        _ => Err("must be true or false".to_owned()),
-    }
+    let parsed = BoolishValueParser::new().parse_ref(&Command::default(), None, clean(text).as_ref());
+    parsed.map_err(|_| "must be true or false".to_owned())
 }
 
 /// Parses the switch of a feature that is used only where available: `auto` (true), `off` (false), or any
@@ -284,7 +269,7 @@ mod tests {
         assert_eq!(key("user-17"), Ok(b"user-17".to_vec()));
         assert_eq!(key("0x00Ff"), Ok(vec![0, 255]));
         assert_eq!(key(""), Ok(Vec::new()));
-        for wrong in ["0x", "0x1", "0xzz", "0x+1", "0xää"] {
+        for wrong in ["0x", "0x1", "0xzz", "0x+1", "0x0x61", "0xää"] {
             assert!(key_argument(wrong, false).unwrap_err().ends_with("add --text"), "{wrong}");
             assert_eq!(key_argument(wrong, true), Ok(wrong.as_bytes().to_vec()));
         }

@@ -1,12 +1,12 @@
 //! The read-only copies that one datanode process keeps in memory, and the storage's side of `Following`.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use datanode::{Epoch, FollowOutcome, Following, KeyRange, RegionError, RegionId};
 use metasrv_core::follower::WARM_INTERVALS;
+use parking_lot::{Mutex, MutexGuard};
 use rand::RngExt as _;
 
 use crate::host::true_time;
@@ -111,7 +111,7 @@ impl Copies {
     }
 
     fn copies(&self) -> MutexGuard<'_, BTreeMap<u64, OpenCopy>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 
     /// Returns whether a planted bug makes this `follow` succeed without reading.

@@ -2,21 +2,22 @@
 //! every region for which the SDK issues a guard.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use datanode::{
-    Abilities, BootTime, Clock, Epoch, FollowerStatus, HandleControl, HandlerError, HeartbeatResponseHandler,
-    HeartbeatTask, HeartbeatTaskOptions, KeyRange, OpenAs, OpenOptions, OpenRequest, Recovery,
-    RegionAliveKeeper, RegionError, RegionId, RegionPart, RegionRole, RegionServer, RegionStat,
-    ResponseContext, StorageCheck, StoredRegion,
+    Abilities, BootTime, Clock, Epoch, FollowerStatus, Halves, HandleControl, HandlerError,
+    HeartbeatResponseHandler, HeartbeatTask, HeartbeatTaskOptions, KeyRange, OpenOptions, OpenRequest,
+    Recovery, RegionAliveKeeper, RegionError, RegionId, RegionPart, RegionRole, RegionServer, RegionSizes,
+    RegionStat, ResponseContext, StorageCheck, StoredRegion,
 };
 use metasrv_client::{MetaClient, MetaClientConfig};
 use metasrv_proto::admin::RenewedSet;
 use metasrv_proto::admin::key_value_server::KeyValueServer;
 use metasrv_proto::meta::{RegionLease, Role};
 use metasrv_tls::Dialer;
+use parking_lot::Mutex;
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use tokio::sync::Notify;
@@ -137,7 +138,7 @@ impl Process {
     pub fn writes(&self, region: u64) -> Option<u64> {
         let handle =
             self.keeper.get().filter(|_| self.is_detached.get().is_none())?.region(RegionId(region))?;
-        (handle.role() == RegionRole::Leader).then(|| handle.epoch().0)
+        (handle.role() == RegionRole::Writer).then(|| handle.epoch().0)
     }
 
     /// Returns the epoch and key range with which the process may write to `region` at this instant. Returns
@@ -159,7 +160,7 @@ impl Process {
 
     /// Returns the true time since which its heartbeats have been answered without a gap, if they still are.
     pub fn answered_since(&self, now: Duration) -> Option<Duration> {
-        let answers = *self.answers.lock().unwrap_or_else(PoisonError::into_inner);
+        let answers = *self.answers.lock();
         answers.filter(|answers| now < answers.until).map(|answers| answers.since)
     }
 
@@ -236,7 +237,7 @@ impl HeartbeatResponseHandler for Witness {
     }
 
     fn handle(&self, context: &mut ResponseContext<'_>) -> Result<HandleControl, HandlerError> {
-        let (now, mut answers) = (true_time(), self.answers.lock().unwrap_or_else(PoisonError::into_inner));
+        let (now, mut answers) = (true_time(), self.answers.lock());
         let since = answers.filter(|answers| now < answers.until).map_or(now, |answers| answers.since);
         *answers = Some(Answers { since, until: now + self.longest_gap });
         let granted = context.response.region_lease.as_ref().filter(|lease| renews(lease));
@@ -244,7 +245,7 @@ impl HeartbeatResponseHandler for Witness {
             // Derive the time from the response itself, so that the check does not rely on the SDK's keeper.
             let sent_at = self.began + Duration::from_millis(lease.duration_since_epoch);
             let grant = Grant { process: self.process, term: context.term(), sent_at: sent_at.as_nanos() };
-            self.grants.lock().unwrap_or_else(PoisonError::into_inner).push(grant);
+            self.grants.lock().push(grant);
         }
         Ok(HandleControl::Continue)
     }
@@ -276,7 +277,7 @@ struct Regions {
 
 impl Regions {
     fn open(&self) -> BTreeSet<u64> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.open.lock().clone()
     }
 
     /// Writes to each open region in an endless loop. A region of the keyspace gets a random key, which may
@@ -308,9 +309,46 @@ impl Regions {
         }
     }
 
+    /// Takes the time of a load. Never returns for a poisoned region, which kills the process.
+    async fn load(&self, region: RegionId) {
+        self.takes(20).await;
+        if self.poison.is_in(region.0) {
+            tokio::time::sleep(POISONED_LOAD).await;
+            self.poisoned.notify_one();
+            std::future::pending().await
+        }
+    }
+
+    async fn take_over(&self, region: RegionId, epoch: Epoch, part: &RegionPart) -> Result<(), RegionError> {
+        if self.plant == Some(Plant::TakesOverNothing) {
+            return Ok(());
+        }
+        let writer = Writer { epoch: epoch.0, region: region.0, process: self.process };
+        self.storage.raise(part, self.process);
+        self.takes(20).await;
+        let pairs = self.storage.pairs(|pairs| pairs.part(part.from.0, &part.range));
+        // One take-over in five times out. The leader then repeats it, and the first attempt's write arrives
+        // up to a second later. Each process does this only once per region, because the leader moves a
+        // region that keeps failing to open.
+        let (is_late, way) = {
+            let mut random = rand::rng();
+            (random.random_bool(0.2), Duration::from_millis(random.random_range(0..1_000)))
+        };
+        let (storage, of) = (self.storage.clone(), part.clone());
+        if is_late && self.late.lock().insert(region.0) {
+            tokio::spawn(async move {
+                tokio::time::sleep(way).await;
+                storage.take_over(writer, &of, pairs);
+            });
+            return Err(RegionError::new("the storage does not answer"));
+        }
+        self.takes(20).await;
+        if storage.take_over(writer, &of, pairs) { Ok(()) } else { Err(self.refusal(region)) }
+    }
+
     fn refusal(&self, region: RegionId) -> RegionError {
         let epoch = self.storage.newest(region.0).unwrap_or(0);
-        RegionError { message: format!("the storage has epoch {epoch}"), storage_epoch: Some(Epoch(epoch)) }
+        RegionError::fenced(Epoch(epoch))
     }
 
     async fn takes(&self, most_ms: u64) {
@@ -338,10 +376,23 @@ impl Recovery for Regions {
 }
 
 #[async_trait]
+impl RegionSizes for Regions {
+    async fn halves(&self, region: RegionId, range: &KeyRange) -> Option<Halves> {
+        let has = |key: &&u8| self.storage.pairs(|pairs| pairs.value(region.0, **key) > 0);
+        Some(Halves::from_sizes(range, KEYS.iter().filter(has).map(|key| (std::slice::from_ref(key), 1))))
+    }
+}
+
+#[async_trait]
 impl RegionServer for Regions {
     async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
         let (region, epoch) = (request.region, request.epoch);
-        RegionServer::open(self, region, OpenOptions::leader(epoch)).await?;
+        self.load(region).await;
+        self.storage.claim(region.0, epoch.0, self.process).map_err(|_| self.refusal(region))?;
+        if let Some(copies) = &self.copies {
+            copies.promote(region.0);
+        }
+        self.open.lock().insert(region.0);
         if let Some(part) = &request.take_over {
             let failing = self.storage.catalog(|catalog| catalog.failing_step(region.0, part.epoch.0));
             if failing.is_some() {
@@ -362,7 +413,7 @@ impl RegionServer for Regions {
     }
 
     fn abilities(&self) -> Abilities<'_> {
-        let mut abilities = Abilities::default().with_storage_check(self);
+        let mut abilities = Abilities::default().with_storage_check(self).with_sizes(self);
         if self.storage.catalog(|catalog| catalog.lists()) {
             abilities = abilities.with_recovery(self);
         }
@@ -372,28 +423,17 @@ impl RegionServer for Regions {
         abilities
     }
 
-    async fn open(&self, region: RegionId, options: OpenOptions) -> Result<(), RegionError> {
-        self.takes(20).await;
-        if self.poison.is_in(region.0) {
-            tokio::time::sleep(POISONED_LOAD).await;
-            self.poisoned.notify_one();
-            return std::future::pending().await;
+    async fn open(&self, region: RegionId, _: OpenOptions) -> Result<(), RegionError> {
+        self.load(region).await;
+        if let Some(copies) = &self.copies {
+            copies.open(region.0, self.open().contains(&region.0)).await;
         }
-        if options.kind == OpenAs::Leader {
-            let claimed = self.storage.claim(region.0, options.epoch.0, self.process);
-            claimed.map_err(|_| self.refusal(region))?;
-        }
-        match &self.copies {
-            Some(copies) if options.kind == OpenAs::Leader => copies.promote(region.0),
-            Some(copies) => copies.open(region.0, self.open().contains(&region.0)).await,
-            None => {}
-        }
-        self.open.lock().unwrap_or_else(PoisonError::into_inner).insert(region.0);
+        self.open.lock().insert(region.0);
         Ok(())
     }
 
     async fn close(&self, region: RegionId) -> Result<(), RegionError> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner).remove(&region.0);
+        self.open.lock().remove(&region.0);
         if let Some(copies) = &self.copies {
             copies.close(region.0);
         }
@@ -404,39 +444,6 @@ impl RegionServer for Regions {
 
     fn takes_ranges(&self) -> bool {
         true
-    }
-
-    async fn take_over(&self, region: RegionId, epoch: Epoch, part: &RegionPart) -> Result<(), RegionError> {
-        if self.plant == Some(Plant::TakesOverNothing) {
-            return Ok(());
-        }
-        let writer = Writer { epoch: epoch.0, region: region.0, process: self.process };
-        self.storage.raise(part, self.process);
-        self.takes(20).await;
-        let pairs = self.storage.pairs(|pairs| pairs.part(part.from.0, &part.range));
-        // One take-over in five times out. The leader then repeats it, and the first attempt's write arrives
-        // up to a second later. Each process does this only once per region, because the leader moves a
-        // region that keeps failing to open.
-        let (is_late, way) = {
-            let mut random = rand::rng();
-            (random.random_bool(0.2), Duration::from_millis(random.random_range(0..1_000)))
-        };
-        let (storage, of) = (self.storage.clone(), part.clone());
-        if is_late && self.late.lock().unwrap_or_else(PoisonError::into_inner).insert(region.0) {
-            tokio::spawn(async move {
-                tokio::time::sleep(way).await;
-                storage.take_over(writer, &of, pairs);
-            });
-            return Err(RegionError::new("the storage does not answer"));
-        }
-        self.takes(20).await;
-        if storage.take_over(writer, &of, pairs) { Ok(()) } else { Err(self.refusal(region)) }
-    }
-
-    async fn middle(&self, region: RegionId) -> Option<Vec<u8>> {
-        let has = |key: &&u8| self.storage.pairs(|pairs| pairs.value(region.0, **key) > 0);
-        let keys: Vec<u8> = KEYS.iter().filter(has).copied().collect();
-        keys.get(keys.len() / 2).map(|key| vec![*key])
     }
 
     async fn newest_epoch(&self, region: RegionId) -> Result<Epoch, RegionError> {

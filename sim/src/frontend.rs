@@ -2,14 +2,15 @@
 //! random earlier route instead of the current one.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use metasrv_client::{Route, Router, is_misdirected};
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{GetRequest, PutRequest};
 use metasrv_tls::{DeferredClose, Dialer};
+use parking_lot::Mutex;
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use tonic::Status;
@@ -70,7 +71,7 @@ impl Frontend {
                 self.read_any_copy(&self.router, key).await;
             } else if let Some(value) = self.put(&session, key).await {
                 let now = self.desk.now.load(Ordering::Relaxed);
-                self.desk.written_at.lock().unwrap_or_else(PoisonError::into_inner).insert(key, now);
+                self.desk.written_at.lock().insert(key, now);
                 self.read_own_write(&session, key, value).await;
             }
         }
@@ -133,7 +134,7 @@ impl Frontend {
     /// replaces `route`.
     fn way(&self, route: Route) -> Result<(Route, Channel), Status> {
         let mut random = rand::rng();
-        let mut old = self.old.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut old = self.old.lock();
         if !old.contains(&route) {
             if old.len() >= OLD {
                 old.remove(0);
@@ -142,7 +143,7 @@ impl Frontend {
         }
         let used = if random.random_bool(0.1) { old.choose(&mut random).cloned() } else { None };
         let used = used.unwrap_or(route);
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(&*used.node_addr) {
             return Ok((used, channel.clone()));
         }
@@ -165,7 +166,7 @@ impl Frontend {
             .as_ref()
             .is_err_and(|status| status.code() == tonic::Code::Unavailable || is_misdirected(status))
         {
-            let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut channels = self.channels.lock();
             channels.remove(&*route.node_addr);
         }
         answer.map(tonic::Response::into_inner)

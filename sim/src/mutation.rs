@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 use clap::ValueEnum as _;
-use metasrv_core::guard::{Rule, Safeguard};
+use metasrv_core::guard::Rule;
 
 use crate::plant::Plant;
 use crate::report::violated_invariant;
@@ -17,8 +17,6 @@ use crate::seeds::{Ended, Runs};
 pub enum Mutation {
     /// A safety rule is disabled.
     Without(Rule),
-    /// A rule that protects availability is disabled.
-    WithoutSafeguard(Safeguard),
     /// A mistake is planted.
     With(Plant),
 }
@@ -26,9 +24,9 @@ pub enum Mutation {
 impl Mutation {
     /// Returns every mutation that the simulation must detect.
     pub fn all() -> impl Iterator<Item = Mutation> {
-        let rules = Rule::SIMULATION.iter().copied().map(Mutation::Without);
-        let safeguards = safeguards().map(Mutation::WithoutSafeguard);
-        rules.chain(safeguards).chain(Plant::ALL.into_iter().map(Mutation::With))
+        let of_twins = crate::twins::rules().filter(|rule| !Rule::SIMULATION.contains(rule));
+        let rules = Rule::SIMULATION.iter().copied().chain(of_twins).map(Mutation::Without);
+        rules.chain(Plant::ALL.into_iter().map(Mutation::With))
     }
 
     /// Parses the name of a rule or a mistake.
@@ -38,9 +36,7 @@ impl Mutation {
     pub fn named(name: &str) -> Result<Mutation, String> {
         let rule = Rule::ALL.iter().find(|rule| rule.name() == name);
         let plant = Plant::from_str(name, true).ok().map(Mutation::With);
-        let safeguard = safeguards().find(|rule| rule.name() == name);
-        let found =
-            rule.map(|rule| Mutation::Without(*rule)).or(safeguard.map(Mutation::WithoutSafeguard)).or(plant);
+        let found = rule.map(|rule| Mutation::Without(*rule)).or(plant);
         found.ok_or_else(|| format!("no rule and no mistake is called {name:?}"))
     }
 
@@ -48,7 +44,6 @@ impl Mutation {
     pub fn name(self) -> String {
         match self {
             Mutation::Without(rule) => rule.name().to_owned(),
-            Mutation::WithoutSafeguard(rule) => rule.name().to_owned(),
             Mutation::With(plant) => plant.name(),
         }
     }
@@ -57,7 +52,6 @@ impl Mutation {
     pub fn says(self) -> String {
         match self {
             Mutation::Without(rule) => rule.says().to_owned(),
-            Mutation::WithoutSafeguard(rule) => rule.says().to_owned(),
             Mutation::With(plant) => plant
                 .to_possible_value()
                 .and_then(|it| it.get_help().map(ToString::to_string))
@@ -67,29 +61,29 @@ impl Mutation {
 
     /// Returns whether only the phase `healing` can detect the mutation.
     pub fn concerns_healing(self) -> bool {
-        use Safeguard::{
+        use Rule::{
             FailingWorkerIsRelieved, NewWorkerIsTried, PoolsAreApart, ReplacementsCancel, SiblingsMustWork,
         };
         let rules =
             [PoolsAreApart, ReplacementsCancel, SiblingsMustWork, FailingWorkerIsRelieved, NewWorkerIsTried];
-        rules.map(Mutation::WithoutSafeguard).contains(&self)
+        rules.map(Mutation::Without).contains(&self)
     }
 
     /// Returns whether only the phase `overload` can detect the mutation.
     pub fn concerns_overload(self) -> bool {
         let rules = [
-            Safeguard::BacklogIsNoSilence,
-            Safeguard::ProgressIsProof,
-            Safeguard::RelistWaitsForCalm,
-            Safeguard::LagLengthensLeases,
+            Rule::BacklogIsNoSilence,
+            Rule::ProgressIsProof,
+            Rule::RelistWaitsForCalm,
+            Rule::LagLengthensLeases,
         ];
-        rules.map(Mutation::WithoutSafeguard).contains(&self)
+        rules.map(Mutation::Without).contains(&self)
     }
 
     /// Returns the planted mistake, or `None` for a disabled rule.
     pub fn plant(self) -> Option<Plant> {
         match self {
-            Mutation::Without(_) | Mutation::WithoutSafeguard(_) => None,
+            Mutation::Without(_) => None,
             Mutation::With(plant) => Some(plant),
         }
     }
@@ -106,11 +100,6 @@ impl Mutation {
                 metasrv_core::guard::remove(Some(rule));
                 Ok(())
             }
-            #[cfg(feature = "mutations")]
-            Mutation::WithoutSafeguard(rule) => {
-                metasrv_core::guard::remove_safeguard(Some(rule));
-                Ok(())
-            }
             #[cfg(not(feature = "mutations"))]
             _ => Err(format!(
                 "{} cannot be removed here: build with --features mutations, as `make mutations` does",
@@ -118,12 +107,6 @@ impl Mutation {
             )),
         }
     }
-}
-
-/// Returns the safeguards that only the simulation checks, and then the others that the phase of twins checks.
-fn safeguards() -> impl Iterator<Item = Safeguard> {
-    let others = crate::twins::rules().filter(|rule| !Safeguard::SIMULATION.contains(rule));
-    Safeguard::SIMULATION.iter().copied().chain(others)
 }
 
 /// Runs seeds until one fails, and returns that seed and the invariant that it violated.

@@ -4,8 +4,8 @@
 //! The operator's process also watches the routes, as a frontend does, and runs the clients of the keyspace.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use metasrv_client::{ClientError, MetaClient, MetaClientConfig, RouteCache, RouteChange};
@@ -18,6 +18,7 @@ use metasrv_proto::admin::{
 use metasrv_proto::key::place;
 use metasrv_proto::meta::Role;
 use metasrv_tls::Dialer;
+use parking_lot::Mutex;
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use tokio::task::JoinSet;
@@ -160,29 +161,25 @@ pub struct Check {
     pub is_braked: bool,
 }
 
-fn locked<T>(of: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Desk {
     /// Returns whether the leader has last reported that failovers are held.
     pub fn is_braked(&self) -> bool {
-        locked(&self.check).as_ref().is_some_and(|check| check.is_braked)
+        self.check.lock().as_ref().is_some_and(|check| check.is_braked)
     }
 
     /// Returns all commands whose calls have returned so far.
     pub fn history(&self) -> Vec<Done> {
-        locked(&self.history).clone()
+        self.history.lock().clone()
     }
 
     /// Returns the violations that the operator's process has recorded since the last call.
     pub fn take_broken(&self) -> Vec<String> {
-        std::mem::take(&mut locked(&self.broken))
+        std::mem::take(&mut self.broken.lock())
     }
 
     /// Returns the routes in the watcher's cache, as the datanode and epoch of each region.
     pub fn routes(&self) -> BTreeMap<u64, (u64, u64)> {
-        let all = locked(&self.routes).as_ref().map(RouteCache::all).unwrap_or_default();
+        let all = self.routes.lock().as_ref().map(RouteCache::all).unwrap_or_default();
         all.into_iter().map(|route| (route.region_id, (route.node_id, route.epoch))).collect()
     }
 }
@@ -222,7 +219,7 @@ impl Operator {
             Err(error) => return self.trace.say("op", &format!("no client: {error}")),
         };
         let routes = client.route_cache(0);
-        *locked(&self.desk.routes) = Some(routes.clone());
+        *self.desk.routes.lock() = Some(routes.clone());
         let watching = tokio::task::spawn_local(watch(routes.clone(), Arc::clone(&self.desk)));
         let mut tasks = JoinSet::new();
         let (operator, mut number) = (Arc::new(self), 0_u64);
@@ -230,7 +227,7 @@ impl Operator {
         let router = match client.keyspace_on(KEYSPACE, &routes, LIMIT).await {
             Ok(router) => router,
             // The keyspace exists and no fault has begun yet, so an error here is a violation.
-            Err(error) => return locked(&operator.desk.broken).push(format!("no router: {error}")),
+            Err(error) => return operator.desk.broken.lock().push(format!("no router: {error}")),
         };
         let (storage, desk) = (operator.storage.clone(), Arc::clone(&operator.desk));
         let (channels, old) = (Mutex::default(), Mutex::default());
@@ -340,19 +337,19 @@ impl Operator {
             _ => Operation::Followers,
         };
         self.trace.say("op", &format!("#{number} {} region {region} node {node}", operation.name()));
-        locked(&self.desk.open).push(operation);
+        self.desk.open.lock().push(operation);
         let called_at = self.desk.now.load(Ordering::Relaxed);
         let outcome = perform(&client, operation, number, region, node).await;
         let said = outcome.as_ref().map_or_else(ToString::to_string, |()| "done".to_owned());
         self.trace.say("op", &format!("#{number} {}: {said}", operation.name()));
-        let mut open = locked(&self.desk.open);
+        let mut open = self.desk.open.lock();
         if let Some(at) = open.iter().position(|begun| *begun == operation) {
             open.swap_remove(at);
         }
         drop(open);
         let (acknowledged, answered_at) = (outcome.is_ok(), self.desk.now.load(Ordering::Relaxed));
         let done = Done { operation, number, region, acknowledged, called_at, answered_at };
-        locked(&self.desk.history).push(done);
+        self.desk.history.lock().push(done);
     }
 
     /// Withdraws the commands that would keep the cluster from recovering, and then polls the cluster's state
@@ -395,7 +392,7 @@ impl Operator {
             if is_over || (now >= retry_at && operations.retry_regions(retry).await.is_ok()) {
                 retry_at = now + RETRY_AFTER;
             }
-            *locked(&self.desk.check) = seen;
+            *self.desk.check.lock() = seen;
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
     }
@@ -430,7 +427,8 @@ async fn watch(routes: RouteCache, desk: Arc<Desk>) {
         for (region, epoch) in seen {
             let before = epochs.insert(region, epoch).unwrap_or(0);
             if epoch < before {
-                locked(&desk.broken)
+                desk.broken
+                    .lock()
                     .push(format!("region {region} is watched under epoch {epoch} after {before}"));
             }
         }

@@ -6,7 +6,7 @@ mod overload;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Once, PoisonError};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use metasrv_base::metrics::Metrics;
@@ -493,7 +493,7 @@ impl Run {
 
     /// Counts each overlap of a fault and an operator command, once when it begins.
     fn count_pairs(&mut self) {
-        let open = self.world.desk.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let open = self.world.desk.open.lock();
         if open.is_empty() {
             self.together.clear();
             return;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use metasrv_core::guard::Safeguard;
+use metasrv_core::guard::Rule;
 use metasrv_core::timing::Timing;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
@@ -111,7 +111,7 @@ impl Settings {
         // Followers serve reads only on a storage that fences. A stale read would then reveal this bug before
         // I23 could.
         settings.refuses &= plant != Some(Plant::WarmWhileLoading);
-        let tests_exemption = mutation == Some(Mutation::WithoutSafeguard(Safeguard::ExemptStorageWaits));
+        let tests_exemption = mutation == Some(Mutation::Without(Rule::ExemptStorageWaits));
         settings.refuses &= !tests_exemption;
         // No further random number is drawn, so that the other seeds keep their runs.
         let is_chosen = mutation.is_none() && settings.regions.is_multiple_of(2);

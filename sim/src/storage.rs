@@ -9,9 +9,10 @@
 //! storage's help.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use datanode::{Epoch, KeyRange, RegionId, RegionPart, StoredRegion};
+use parking_lot::Mutex;
 
 use crate::catalog::Catalog;
 use crate::copies::FollowerLog;
@@ -107,7 +108,7 @@ impl Storage {
     }
 
     fn with<T>(&self, use_it: impl FnOnce(&mut State) -> T) -> T {
-        use_it(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        use_it(&mut self.state.lock())
     }
 
     /// Claims `epoch` of a region for `process`, which fences the writers of lower epochs. A process may

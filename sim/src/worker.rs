@@ -1,7 +1,7 @@
 //! A simulated sidecar with `--work`: the real SDK on a second storage, under a new automatic id at each start.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -14,6 +14,7 @@ use metasrv_proto::admin::certify_end_request::How;
 use metasrv_proto::admin::{CertifyEndRequest, CreateKeyspaceRequest};
 use metasrv_proto::meta::Role;
 use metasrv_tls::Dialer;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
 
 use crate::datanode::{Common, Process};
@@ -56,7 +57,7 @@ pub struct JobsState {
 impl Jobs {
     /// Locks the state.
     pub fn state(&self) -> MutexGuard<'_, JobsState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -108,7 +109,14 @@ async fn live(process: &Process, network: NetworkOf, common: &Common, jobs: Jobs
         ..CertifyEndRequest::default()
     };
     client
-        .certify_crash(&end, suspects, Duration::from_secs(2))
+        .certify_crash(
+            &metasrv_proto::admin::CertifyCrashRequest {
+                end: Some(end),
+                suspect_region_ids: suspects,
+                ..Default::default()
+            },
+            Duration::from_secs(2),
+        )
         .await
         .map(drop)
         .map_err(|error| error.to_string())
@@ -123,7 +131,7 @@ struct App {
 
 impl App {
     fn regions(&self) -> MutexGuard<'_, BTreeSet<RegionId>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 
     fn defect(&self) -> Option<Defect> {

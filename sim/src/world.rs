@@ -3,7 +3,7 @@
 //! *True time* is the simulator's exact clock. Each machine has its own clock, which drifts from true time.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_base::config::Config;
@@ -11,6 +11,7 @@ use metasrv_base::faults::Faults;
 use metasrv_core::automatic_id;
 use metasrv_core::time::Clock as _;
 use metasrv_proto::admin::CandidateRecord;
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::watch;
@@ -255,7 +256,7 @@ impl World {
 
     /// Returns etcd's commits and the lease grants since the last call.
     pub fn news(&self) -> (Vec<Commit>, Vec<Grant>) {
-        let grants = std::mem::take(&mut *self.grants.lock().unwrap_or_else(PoisonError::into_inner));
+        let grants = std::mem::take(&mut *self.grants.lock());
         (self.etcd.commits(), grants)
     }
 

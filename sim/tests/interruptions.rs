@@ -8,7 +8,7 @@
 
 use std::process::Command;
 
-use metasrv_core::guard::{Rule, Safeguard};
+use metasrv_core::guard::Rule;
 use metasrv_sim::interruptions::mutations;
 
 /// Runs the program, requires success, and returns its output.
@@ -25,8 +25,7 @@ fn run(program: &str, arguments: &[&str]) -> String {
 
 #[test]
 fn every_rule_has_a_mutation_and_the_page_lists_it() {
-    let safeguards = Safeguard::INTERRUPTIONS.iter().map(|rule| rule.name());
-    for rule in Rule::INTERRUPTIONS.iter().map(|rule| rule.name()).chain(safeguards) {
+    for rule in Rule::INTERRUPTIONS.iter().map(|rule| rule.name()) {
         assert!(mutations::ALL.iter().any(|mutation| mutation.without.contains(&rule)), "{rule:?}");
     }
     let page = include_str!("../README.md");

@@ -6,7 +6,7 @@
 
 use std::process::{Command, Output};
 
-use metasrv_core::guard::{Rule, Safeguard};
+use metasrv_core::guard::Rule;
 use metasrv_sim::mutation::Mutation;
 
 /// Runs the simulator, and returns its result and its standard output. Also prints its standard error.
@@ -73,8 +73,7 @@ fn rows(heading: &str) -> Vec<(String, String)> {
 fn the_book_lists_every_mutation() {
     let simulated = Mutation::all().map(|mutation| (format!("`{}`", mutation.name()), mutation.says()));
     assert_eq!(rows("Mutations of the simulation"), simulated.collect::<Vec<_>>());
-    let safeguards = Safeguard::TESTS.iter().map(|rule| (rule.name(), rule.says()));
-    let rules: Vec<_> = Rule::TESTS.iter().map(|rule| (rule.name(), rule.says())).chain(safeguards).collect();
+    let rules: Vec<_> = Rule::TESTS.iter().map(|rule| (rule.name(), rule.says())).collect();
     let tested = rules.iter().map(|(name, says)| (format!("`{name}`"), (*says).to_owned()));
     assert_eq!(rows("Mutations of the unit tests"), tested.collect::<Vec<_>>());
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/mutations-of-tests.sh");

@@ -6,7 +6,8 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::metactl::{Run, run};
 
@@ -16,7 +17,7 @@ pub fn binary(name: &str) -> PathBuf {
     if let Some(directory) = std::env::var_os("METASRV_BIN_DIR") {
         return Path::new(&directory).join(name);
     }
-    let mut built = BUILT.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut built = BUILT.lock();
     if profile_directory().ends_with("debug") && !built.contains(name) {
         build(name);
         built.extend(["metasrv", "metactl", "datanode", name].map(str::to_owned));

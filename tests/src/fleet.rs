@@ -6,13 +6,14 @@
 //! [`crate::workload::nodes`] runs the SDK itself.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_core::time::BootTime;
 use metasrv_core::timing::usable_lease;
 use metasrv_proto::meta::heartbeat_client::HeartbeatClient;
 use metasrv_proto::meta::{AskLeaderRequest, RequestHeader};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
@@ -78,7 +79,7 @@ pub struct Fleet {
 }
 
 fn locked(record: &Mutex<NodeRecord>) -> MutexGuard<'_, NodeRecord> {
-    record.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    record.lock()
 }
 
 impl Fleet {
@@ -195,7 +196,7 @@ async fn live(
 ) {
     tokio::time::sleep(phase).await;
     let mut node = FakeNode::new(Identity::datanode(id));
-    let mut rhythm = metasrv_client::Rhythm::new(interval);
+    let mut rhythm = metasrv_client::HeartbeatSchedule::new(interval);
     loop {
         if let Some(addr) = find_leader(id, &peers).await {
             let ended = stream(&mut node, &addr, &mut rhythm, &record).await;
@@ -225,7 +226,7 @@ async fn find_leader(id: u64, peers: &[Channel]) -> Option<String> {
 async fn stream(
     node: &mut FakeNode,
     addr: &str,
-    rhythm: &mut metasrv_client::Rhythm,
+    rhythm: &mut metasrv_client::HeartbeatSchedule,
     record: &Mutex<NodeRecord>,
 ) -> String {
     locked(record).streams += 1;

@@ -51,10 +51,8 @@ impl LossyNode {
     pub fn start(peers: &[String], id: u64, fences: bool) -> LossyNode {
         let (link, seen) = watch::channel(Link::Clear);
         let regions = Arc::new(Regions { fences, ..Regions::default() });
-        let config = MetaClientConfig {
-            dialer: Dialer::over(Arc::new(Relay(seen))),
-            ..MetaClientConfig::new(peers, Role::Datanode, id)
-        };
+        let mut config = MetaClientConfig::new(peers, Role::Datanode, id);
+        config.dialer = Dialer::over(Arc::new(Relay(seen)));
         let client = MetaClient::try_new(config).expect("addresses of replicas");
         let task = HeartbeatTask::try_new(HeartbeatTaskOptions::new(
             client,
@@ -81,6 +79,9 @@ struct Regions {
 
 #[async_trait]
 impl RegionServer for Regions {
+    async fn open_for_writing(&self, _: &datanode::OpenRequest) -> Result<(), RegionError> {
+        Ok(())
+    }
     async fn open(&self, _: RegionId, _: OpenOptions) -> Result<(), RegionError> {
         Ok(())
     }
@@ -98,7 +99,7 @@ impl RegionServer for Regions {
     }
     async fn set_role(&self, region: RegionId, _: Epoch, role: RegionRole) {
         let mut led = self.led.lock().expect("no panic");
-        if role == RegionRole::Leader {
+        if role == RegionRole::Writer {
             led.insert(region);
         } else if led.remove(&region) {
             self.missed.fetch_add(1, Ordering::Relaxed);

@@ -29,11 +29,14 @@ struct Server(watch::Receiver<Opening>);
 
 #[async_trait]
 impl RegionServer for Server {
-    async fn open(&self, _: RegionId, options: OpenOptions) -> Result<(), RegionError> {
+    async fn open(&self, _: RegionId, _: OpenOptions) -> Result<(), RegionError> {
         assert!(*self.0.borrow() != Opening::Panics, "a bug in the embedder");
-        if options.kind == OpenAs::Leader {
-            self.0.clone().wait_for(|mode| *mode != Opening::Hangs).await.unwrap();
-        }
+        Ok(())
+    }
+
+    async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
+        self.open(request.region, OpenOptions::new(request.epoch)).await?;
+        self.0.clone().wait_for(|mode| *mode != Opening::Hangs).await.unwrap();
         Ok(())
     }
 

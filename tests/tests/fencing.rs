@@ -98,7 +98,7 @@ async fn writes_go_on_without_metasrv() {
     .await;
 }
 
-/// Goal: a datanode that was replaced without its knowledge acknowledges nothing and shows nothing old. Method: the leader of a region stands still until
+/// Goal: a datanode that was replaced without its knowledge acknowledges nothing and shows nothing old. Method: the writer of a region stands still until
 /// another one leads; it goes on, with the belief that it may write.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_was_replaced_is_refused_by_the_storage() {

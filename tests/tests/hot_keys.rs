@@ -98,7 +98,7 @@ async fn a_key_that_is_only_read_is_named_until_its_load_stops() {
             ..Default::default()
         };
         let lists = join_all((0..10).map(|_| overview.hot_regions(request("orders", 0)))).await;
-        assert!(lists.into_iter().all(|list| list.unwrap().unwrap()[0].keyspace == "orders"));
+        assert!(lists.into_iter().all(|list| list.unwrap()[0].keyspace == "orders"));
         let unknown = overview.hot_regions(request("ordres", 0)).await;
         assert!(matches!(unknown, Err(metasrv_client::ClientError::NotFound(_))), "{unknown:?}");
         let too_many = overview.hot_regions(request("", 21)).await;

@@ -59,7 +59,7 @@ async fn get(router: &Router, key: &str) -> Option<Vec<u8>> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_finds_its_datanode() {
     let (mut cluster, client) = cluster(2, 3).await;
-    let created = client.keyspaces().create(hashed("orders", 12)).await.unwrap();
+    let created = client.keyspaces().create(hashed("orders", 12)).await.unwrap().keyspace.unwrap();
     assert_eq!((created.regions, created.hashed, created.incomplete), (12, true, false));
     let router = client.keyspace("orders", LIMIT).await.unwrap();
     let keys: Vec<String> = (0..60).map(|number| format!("user-{number}")).collect();

@@ -118,10 +118,10 @@ async fn each_change_makes_its_request_and_prints_what_holds() {
     assert_time(&announced["restarting_until"]);
 }
 
-/// Goal: `region set` prints the leader's warnings, explains an older leader, and sends no oversized request.
-/// Method: a leader that warns, then one without the method; then 1,001 ids.
+/// Goal: `region set` prints the leader's warnings, and sends no oversized request.
+/// Method: a leader that warns; then 1,001 ids.
 #[tokio::test(flavor = "multi_thread")]
-async fn setting_followers_reports_warnings_and_an_older_leader() {
+async fn setting_followers_reports_warnings() {
     let leader = Leader::start(|_| {
         let warnings = vec!["only 2 datanodes".to_owned()];
         ScriptedReply::answer(SetFollowersResponse { regions: 3, changed: 2, warnings })
@@ -130,9 +130,6 @@ async fn setting_followers_reports_warnings_and_an_older_leader() {
     let set = leader.run("region set --group logs --followers 4 -o json").await;
     assert_eq!(set.json(), serde_json::json!({ "regions": 3, "changed": 2, "wanted_followers": 4 }));
     assert!(set.said.contains("warning: only 2 datanodes"), "{set:?}");
-
-    leader.operations.set_plan(|_| ScriptedReply::Error(Code::Unimplemented, String::new()));
-    leader.run("region set 7 --followers 1").await.fails(5, &["without followers", "nothing was changed"]);
 
     let calls = leader.operations.calls().len();
     let ids: Vec<String> = (1..=1_001).map(|id| id.to_string()).collect();
@@ -325,19 +322,6 @@ async fn balance_sets_the_mode_and_shows_the_plan() {
     }
     let shown = leader.run("balance").await;
     assert!(shown.data.contains("1 region would move after `metactl balance on`"), "{shown:?}");
-}
-
-/// Goal: an older leader is named as the cause, and other refusals keep their text. Method: both statuses.
-#[tokio::test(flavor = "multi_thread")]
-async fn balancing_commands_explain_an_older_leader() {
-    let leader = Leader::start(|_| ScriptedReply::Error(Code::Unimplemented, String::new())).await;
-    for line in ["balance", "balance on", "region unpin 7"] {
-        leader.run(line).await.fails(5, &["a version without automatic balancing", "metactl member list"]);
-    }
-    leader
-        .operations
-        .set_plan(|_| ScriptedReply::Error(Code::FailedPrecondition, "m2 is too old".to_owned()));
-    leader.run("balance on").await.fails(5, &["m2 is too old"]);
 }
 
 /// Goal: `region unpin` stays within the leader's limit, and reports how far it got.

@@ -40,7 +40,7 @@ async fn node_with(cluster: &Cluster, id: u64, regions: u32) -> FakeNode {
 
 /// All that a node holds.
 fn set(node: &FakeNode, version: u64, complete: bool) -> RegionSet {
-    let held = |epoch: &u64| OpenRegion { role: HeldAs::Leader, epoch: Epoch(*epoch) };
+    let held = |epoch: &u64| OpenRegion { role: HeldAs::Writer, epoch: Epoch(*epoch) };
     let digest =
         Digest::from_regions(node.regions.iter().map(|(region, epoch)| (RegionId(*region), held(epoch))));
     RegionSet { digest: digest.sum, count: digest.count, version, complete, ..RegionSet::default() }

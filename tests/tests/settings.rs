@@ -72,13 +72,12 @@ fn shown_value(directory: &Path, environment: &[(&str, &str)], name: &str) -> Va
 /// name is still found. Method: `config show` before and after the literal directory exists.
 #[test]
 fn a_path_is_expanded_unless_it_exists_under_its_literal_name() {
-    for (written, meant) in [("~/meta", "/home/ops/meta"), ("meta # data", "meta")] {
-        let directory = tempfile::tempdir().unwrap();
-        let shown = || shown_value(directory.path(), &[("METASRV_EMBEDDED", written)], "embedded");
-        std::fs::create_dir(directory.path().join("meta")).unwrap();
-        assert_eq!(shown(), meant);
+    let directory = tempfile::tempdir().unwrap();
+    let shown = |written| shown_value(directory.path(), &[("METASRV_EMBEDDED", written)], "embedded");
+    assert_eq!(shown("~/meta"), "/home/ops/meta");
+    for written in ["~/meta", "meta # data"] {
         std::fs::create_dir_all(directory.path().join(written)).unwrap();
-        assert_eq!(shown(), written);
+        assert_eq!(shown(written), written);
     }
     let (code, _, why) = run("metasrv", &["config", "check", "--embedded", "~other/meta"], &[]);
     assert!(code == Some(64) && why.contains("absolute path"), "{why}");

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use datanode::prelude::*;
-use datanode::{Abilities, Recovery, RegionPart, StoredRegion};
+use datanode::{Abilities, Recovery, StoredRegion};
 use metasrv_proto::admin::AcceptLossRequest;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::metactl::on;
@@ -76,13 +76,12 @@ impl RegionServer for Server {
         self.listing.as_ref().map_or(none, |listing| none.with_recovery(listing))
     }
 
-    async fn accept_loss(&self, _: RegionId, _: Epoch) -> Result<(), RegionError> {
-        self.is_full.store(false, Ordering::SeqCst);
-        Ok(())
-    }
-
-    async fn take_over(&self, _: RegionId, _: Epoch, _: &RegionPart) -> Result<(), RegionError> {
-        if self.is_full.load(Ordering::SeqCst) { Err(RegionError::new("the disk is full")) } else { Ok(()) }
+    async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
+        if request.loss_accepted {
+            self.is_full.store(false, Ordering::SeqCst);
+        }
+        let fails = request.take_over.is_some() && self.is_full.load(Ordering::SeqCst);
+        if fails { Err(RegionError::new("the disk is full")) } else { Ok(()) }
     }
 }
 

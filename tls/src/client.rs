@@ -108,11 +108,6 @@ impl ClientTls {
         authorities.iter().filter_map(|der| validity::expiry_time(der)).max()
     }
 
-    #[doc(hidden)]
-    pub fn ends(&self) -> Option<SystemTime> {
-        self.expires_at()
-    }
-
     /// Performs the TLS handshake on `io`. `host` is the server's name without a port. For `NAME@IP`, the
     /// certificate must be valid for `NAME`.
     ///

@@ -12,12 +12,13 @@
 use std::fmt;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use http::Uri;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 use tower_service::Service;
@@ -33,16 +34,11 @@ pub struct DeferredClose(Arc<Mutex<Option<DelayFn>>>);
 impl DeferredClose {
     /// Sets the function that computes the delay when the connection closes. Replaces any earlier function.
     pub fn set_delay(&self, wait: impl Fn() -> Duration + Send + Sync + 'static) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(wait));
-    }
-
-    #[doc(hidden)]
-    pub fn ask(&self, wait: impl Fn() -> Duration + Send + Sync + 'static) {
-        self.set_delay(wait)
+        *self.0.lock() = Some(Arc::new(wait));
     }
 
     fn delay(&self) -> Duration {
-        let wait = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let wait = self.0.lock().clone();
         wait.map_or(Duration::ZERO, |wait| wait())
     }
 

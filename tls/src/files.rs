@@ -68,16 +68,6 @@ impl TlsFiles {
         }
     }
 
-    /// The former name of [`Self::from_paths`], kept for programs written against a released version.
-    #[doc(hidden)]
-    pub fn of(
-        ca: Option<PathBuf>,
-        certificate: Option<PathBuf>,
-        key: Option<PathBuf>,
-    ) -> Result<Option<TlsFiles>, usize> {
-        Self::from_paths(ca, certificate, key)
-    }
-
     fn paths(&self) -> impl Iterator<Item = &Path> {
         let own = self.own.iter().flat_map(|own| [own.certificate.as_path(), own.key.as_path()]);
         std::iter::once(self.ca.as_path()).chain(own)

@@ -33,12 +33,6 @@ impl Identity {
         Identity::named(parsed.valid_uri_names())
     }
 
-    /// The former name of [`Self::from_certificate`], kept for programs written against a released version.
-    #[doc(hidden)]
-    pub fn of(certificate: &CertificateDer<'_>) -> Identity {
-        Self::from_certificate(certificate)
-    }
-
     /// Builds an identity from URIs, ignoring those that do not match `spiffe://DOMAIN/metasrv/NAME`.
     pub fn named<'a>(uris: impl Iterator<Item = &'a str>) -> Identity {
         let ours = |uri: &str| {

@@ -318,16 +318,10 @@ impl AsyncWrite for Incoming {
     }
 }
 
-// Names in released versions.
-#[doc(hidden)]
-pub use ListenerOptions as Door;
-#[doc(hidden)]
-pub use UnservedCallback as Told;
-
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
 
+    use parking_lot::Mutex;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio_stream::StreamExt as _;
 
@@ -339,7 +333,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (addr, heard) = (listener.local_addr().unwrap(), RecordedReasons::default());
         let hears = Arc::clone(&heard);
-        let told: UnservedCallback = Arc::new(move |why, _, _| hears.lock().unwrap().push(why));
+        let told: UnservedCallback = Arc::new(move |why, _, _| hears.lock().push(why));
         let (incoming, accepting) = incoming(listener, ListenerOptions { tls: None, highest, told });
         tokio::spawn(accepting);
         (addr, incoming, heard)
@@ -394,7 +388,7 @@ mod tests {
         let ended = async { (silent.read(&mut [0]).await, half.read(&mut [0]).await) };
         let (silent, half) = timeout(HANDSHAKE_TIMEOUT * 3, ended).await.expect("they are sent away");
         assert!(!silent.is_ok_and(|read| read > 0) && !half.is_ok_and(|read| read > 0));
-        assert_eq!(*heard.lock().unwrap(), [Unserved::Silent; 2]);
+        assert_eq!(*heard.lock(), [Unserved::Silent; 2]);
         assert!(timeout(HANDSHAKE_TIMEOUT / 5, quiet.read(&mut [0])).await.is_err(), "it may be silent");
     }
 
@@ -405,6 +399,6 @@ mod tests {
         let mut connection = TcpStream::connect(addr).await.unwrap();
         let ended = timeout(HANDSHAKE_TIMEOUT, connection.read(&mut [0])).await.expect("it is closed");
         assert!(!ended.is_ok_and(|read| read > 0));
-        assert_eq!(*heard.lock().unwrap(), [Unserved::Exhausted]);
+        assert_eq!(*heard.lock(), [Unserved::Exhausted]);
     }
 }

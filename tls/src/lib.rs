@@ -38,9 +38,3 @@ use tokio_rustls::rustls::crypto::CryptoProvider;
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(tokio_rustls::rustls::crypto::ring::default_provider())
 }
-
-// Names in released versions.
-#[doc(hidden)]
-pub use CertificateUsage as Use;
-#[doc(hidden)]
-pub use OwnCertificate as Own;

@@ -1,7 +1,4 @@
 //! Reads certificates and private keys from PEM files.
-//!
-//! The parser tolerates a byte-order mark, UTF-16, Windows line endings, indentation, and a single line with
-//! literal `\n` escapes. For any other format, the error names the format and explains how to convert it.
 
 use std::path::Path;
 
@@ -13,28 +10,19 @@ use crate::files::TlsError;
 /// The first line of a PEM certificate.
 const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";
 
-/// The first byte of a DER certificate or key: the ASN.1 `SEQUENCE` tag.
-const SEQUENCE: u8 = 0x30;
-
-/// The first bytes of a gzip file.
-const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
-
-/// `-----BEGIN` in Base64, the encoding in which Kubernetes displays a secret.
-const BASE64_PEM_PREFIX: &str = "LS0tLS1CRUdJTi";
-
 /// Reads every certificate in a file.
 ///
 /// # Errors
 /// The file cannot be read, or has no certificate.
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let text = read(path, "x509")?;
+    let text = read(path)?;
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     let found = found.map_err(|error| file_error(path, error))?;
     if !found.is_empty() {
         return Ok(found);
     }
     let why = match labels(&text).as_slice() {
-        [] => format!("the file contains no PEM certificate ({CERTIFICATE})"),
+        [] => format!("the file contains no PEM certificate: no line is {CERTIFICATE}"),
         [label, ..] if label.ends_with("PRIVATE KEY") => {
             "the file contains a private key instead of a certificate. Check whether the certificate and key files are swapped".to_owned()
         }
@@ -48,9 +36,9 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErro
 /// # Errors
 /// The file cannot be read, or has no unencrypted key.
 pub fn key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    let text = read(path, "pkey")?;
+    let text = read(path)?;
     let labels = labels(&text);
-    let is_encrypted = labels.contains(&"ENCRYPTED PRIVATE KEY") || text.contains("\nProc-Type: 4,ENCRYPTED");
+    let is_encrypted = labels.contains(&"ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED");
     PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| match error {
         _ if is_encrypted => {
             let why = "the private key is encrypted, and passphrases are not supported. Decrypt it with \
@@ -65,43 +53,14 @@ pub fn key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     })
 }
 
-/// Reads a PEM file and normalizes it to trimmed ASCII lines. `tool` is the `openssl` subcommand to suggest
-/// in error messages.
-fn read(path: &Path, tool: &str) -> Result<String, TlsError> {
+fn read(path: &Path) -> Result<String, TlsError> {
     let bytes = std::fs::read(path).map_err(|error| file_error(path, error))?;
-    // Dropping NUL and non-ASCII bytes decodes UTF-16 and removes a byte-order mark.
-    let text: String =
-        bytes.iter().filter(|byte| byte.is_ascii() && **byte != 0).map(|byte| char::from(*byte)).collect();
-    let text = text.replace("\\n", "\n").replace('\r', "\n");
-    if !text.contains("-----BEGIN ") {
-        if bytes.starts_with(&GZIP_MAGIC) {
-            let why = "the file is compressed with gzip. Unpack it with `gzip -dc < FILE > FILE.pem`";
-            return Err(file_error(path, why.to_owned()));
-        }
-        if text.trim().is_empty() {
-            let why = "the file is empty. If it is a mounted secret, check that the secret has this key";
-            return Err(file_error(path, why));
-        }
-        if bytes.first() == Some(&SEQUENCE) {
-            let why = format!(
-                "the file is DER or PKCS #12, but must be PEM. Convert DER with `openssl {tool} -inform der -in FILE -out FILE.pem`"
-            );
-            return Err(file_error(path, why));
-        }
-        if text.trim_start().starts_with(BASE64_PEM_PREFIX) {
-            return Err(file_error(
-                path,
-                "the file is Base64-encoded PEM. Decode it with `base64 -d FILE > FILE.pem`".to_owned(),
-            ));
-        }
+    let (text, ..) = encoding_rs::UTF_8.decode(&bytes);
+    if text.trim().is_empty() {
+        let why = "the file is empty. If it is a mounted secret, check that the secret has this key";
+        return Err(file_error(path, why));
     }
-    let mut lines = String::with_capacity(text.len() + 1);
-    for line in text.lines() {
-        // `X509 CERTIFICATE` is a legacy label for `CERTIFICATE`.
-        lines.push_str(&line.trim().replace(" X509 CERTIFICATE-----", " CERTIFICATE-----"));
-        lines.push('\n');
-    }
-    Ok(lines)
+    Ok(text.into_owned())
 }
 
 /// Returns the label of each PEM block, such as `CERTIFICATE`.
@@ -123,7 +82,7 @@ mod tests {
         file
     }
 
-    /// Checks that the encoding, line endings and indentation of a PEM file do not change the parsed result.
+    /// Checks that the encoding and the line endings of a PEM file do not change the parsed result.
     #[test]
     fn a_file_may_be_saved_in_many_ways() {
         let key_pair = rcgen::KeyPair::generate().unwrap();
@@ -136,10 +95,7 @@ mod tests {
             both.replace('\n', "\r\n").into_bytes(),
             format!("\u{feff}{both}").into_bytes(),
             utf16,
-            both.replace('\n', "\n    ").into_bytes(),
-            both.replace('\n', "\\n").into_bytes(),
             format!("Subject: CN = é\n{both}\nthe end").into_bytes(),
-            both.replace(" CERTIFICATE", " X509 CERTIFICATE").into_bytes(),
         ] {
             let file = file(&bytes);
             assert_eq!(
@@ -159,15 +115,13 @@ mod tests {
             rcgen::CertificateParams::new(vec!["a".to_owned()]).unwrap().self_signed(&key_pair).unwrap();
         let no_certificate = [
             (key_pair.serialize_pem().into_bytes(), "are swapped"),
-            (made.der().to_vec(), "must be PEM"),
-            (b"LS0tLS1CRUdJTiBDRVJU".to_vec(), "base64 -d"),
+            (made.der().to_vec(), "no PEM certificate"),
             (
                 b"-----BEGIN CERTIFICATE REQUEST-----\nAAAA\n-----END CERTIFICATE REQUEST-----\n".to_vec(),
                 "only CERTIFICATE REQUEST",
             ),
             (b"".to_vec(), "is empty"),
             (b"\xef\xbb\xbf\r\n".to_vec(), "is empty"),
-            (b"\x1f\x8b\x08".to_vec(), "gzip -dc"),
             (b"x".to_vec(), "no PEM certificate"),
         ];
         for (bytes, part) in no_certificate {

@@ -5,8 +5,10 @@
 //! previous configuration stays in use and one warning is logged. The same applies to a new certificate
 //! that has expired or lacks the advertised name.
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
+
+use parking_lot::Mutex;
 
 use crate::certificate_check::material_host_fault;
 use crate::files::{FileStamps, TlsError, TlsFiles, TlsMaterial};
@@ -68,7 +70,7 @@ impl<T> Reloading<T> {
     /// side's certificate.
     pub(crate) fn current(&self) -> (Arc<T>, Option<SystemTime>) {
         // A poisoned lock is safe to use: no panic can leave the state half updated.
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let stamps = self.files.stamps();
         if stamps != state.stamps {
             state.stamps = stamps;

@@ -6,11 +6,12 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper_util::client::legacy::connect::dns::Name;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tonic::codegen::{BoxFuture, Service};
@@ -118,7 +119,7 @@ impl Cache {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     async fn resolve(self: &Arc<Self>, host: &str) -> Outcome {
@@ -182,9 +183,7 @@ mod tests {
     fn scripted() -> (Arc<Cache>, SyncSender<Outcome>) {
         let (answers, received) = sync_channel::<Outcome>(8);
         let received = Mutex::new(received);
-        let next = move |_: &str| {
-            received.lock().unwrap().recv().map_err(io::Error::other)?.map_err(io::Error::other)
-        };
+        let next = move |_: &str| received.lock().recv().map_err(io::Error::other)?.map_err(io::Error::other);
         (Cache::new(next), answers)
     }
 

@@ -67,11 +67,6 @@ impl ServerTls {
         self.reloading.current().1
     }
 
-    #[doc(hidden)]
-    pub fn ends(&self) -> Option<SystemTime> {
-        self.expires_at()
-    }
-
     /// Performs the TLS handshake on `io`. Returns the stream and the client's identity, which is `None` if
     /// the client presented no certificate.
     ///

@@ -38,20 +38,10 @@ impl Context {
         Some(Context { trace, span: NonZeroU64::new(low)?, sampled })
     }
 
-    #[doc(hidden)]
-    pub fn of_numbers(high: u64, low: u64, sampled: bool) -> Option<Context> {
-        Self::from_numbers(high, low, sampled)
-    }
-
     /// Parses the context in a message's `tracing_context` map. Returns `None` if it is missing or malformed.
     /// The map is usually empty.
     pub fn from_map(map: &HashMap<String, String>) -> Option<Context> {
         if map.is_empty() { None } else { map.get(KEY)?.parse().ok() }
-    }
-
-    #[doc(hidden)]
-    pub fn of_map(map: &HashMap<String, String>) -> Option<Context> {
-        Self::from_map(map)
     }
 
     /// Returns the context as a `tracing_context` map for a protocol message.
@@ -62,11 +52,6 @@ impl Context {
     /// Parses the `traceparent` header of a request. Returns `None` if it is missing or malformed.
     pub fn from_headers(headers: &HeaderMap) -> Option<Context> {
         headers.get(KEY)?.to_str().ok()?.parse().ok()
-    }
-
-    #[doc(hidden)]
-    pub fn of_headers(headers: &HeaderMap) -> Option<Context> {
-        Self::from_headers(headers)
     }
 
     /// Returns the trace id as 32 hex digits, the form that logs and collectors display.

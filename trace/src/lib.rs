@@ -3,19 +3,14 @@
 //!
 //! If a request carries no context and export is off, no span or id is created and nothing is allocated. A
 //! heartbeat then costs only a check that its context map is empty.
+//!
+//! This crate is internal, and can change in any release.
 
 mod context;
 pub mod export;
 mod span;
 #[cfg(feature = "export")]
-#[doc(hidden)]
 pub mod stderr;
 
 pub use context::{Context, KEY};
 pub use span::{call_span, context_of, join, message_span};
-
-// Names in released versions.
-#[doc(hidden)]
-pub use call_span as of_call;
-#[doc(hidden)]
-pub use message_span as of_message;

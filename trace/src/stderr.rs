@@ -5,8 +5,10 @@
 
 use std::io::{self, Write};
 use std::os::fd::AsFd as _;
-use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 /// Maximum total size of the queued lines, in bytes. The writer thread holds at most as much again.
 const MAX_QUEUED_BYTES: usize = 1 << 20;
@@ -78,7 +80,7 @@ impl Queue {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn push(&self, line: &[u8]) {
@@ -93,14 +95,14 @@ impl Queue {
 
     fn flush(&self, timeout: Duration) {
         let is_busy = |state: &mut State| state.is_writing || !state.lines.is_empty();
-        drop(self.changed.wait_timeout_while(self.state(), timeout, is_busy));
+        self.changed.wait_while_for(&mut self.state(), is_busy, timeout);
     }
 
     fn run(&self, out: &mut impl Write) {
         let mut reported = 0;
         loop {
-            let waited = self.changed.wait_while(self.state(), |state| state.lines.is_empty());
-            let mut state = waited.unwrap_or_else(PoisonError::into_inner);
+            let mut state = self.state();
+            self.changed.wait_while(&mut state, |state| state.lines.is_empty());
             let (lines, dropped) = (std::mem::take(&mut state.lines), state.dropped);
             state.is_writing = true;
             drop(state);

@@ -6,7 +6,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use metasrv_trace::{Context, KEY, context_of, export, of_call, of_message};
+use metasrv_trace::{Context, KEY, call_span, context_of, export, message_span};
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
     TraceService, TraceServiceServer,
 };
@@ -77,23 +77,23 @@ async fn spans_join_the_trace_that_came_and_reach_the_collector() {
     let to = export::Export { endpoint, service: "metasrv", instance: "m1".to_owned() };
     let (layer, exporting) = export::start(&to).unwrap();
     let subscriber = tracing_subscriber::registry().with(layer);
-    let kept = Context::of_numbers(0xa, 0xb, true).unwrap();
-    let unkept = Context::of_numbers(0xc, 0xd, false).unwrap();
+    let kept = Context::from_numbers(0xa, 0xb, true).unwrap();
+    let unkept = Context::from_numbers(0xc, 0xd, false).unwrap();
     let ((), on) = tracing::subscriber::with_default(subscriber, || {
-        let joined = of_call(&call("/metasrv.v1.Replica/Vote", Some(&kept)));
+        let joined = call_span(&call("/metasrv.v1.Replica/Vote", Some(&kept)));
         let on = context_of(&joined, Some(kept)).unwrap();
         assert_eq!(on.trace, kept.trace);
         assert_ne!(on.span, kept.span, "it is the parent of what it causes");
         drop(joined.entered());
-        drop(of_call(&call("/metasrv.v1.Admin/ListNodes", None)).entered());
-        drop(of_call(&call("/metasrv.v1.Admin/GetStatus", Some(&unkept))).entered());
-        assert!(of_call(&call("/metasrv.v1.Replica/Vote", None)).is_none(), "many times a second");
-        let beat = of_message(&on.to_map(), || {
+        drop(call_span(&call("/metasrv.v1.Admin/ListNodes", None)).entered());
+        drop(call_span(&call("/metasrv.v1.Admin/GetStatus", Some(&unkept))).entered());
+        assert!(call_span(&call("/metasrv.v1.Replica/Vote", None)).is_none(), "many times a second");
+        let beat = message_span(&on.to_map(), || {
             // The exporter filters by target, so use the target of metasrv's real heartbeat span.
             tracing::info_span!(target: "metasrv::wire", "heartbeat", trace_id = Empty)
         });
         drop(beat.entered());
-        assert!(of_message(&Default::default(), || panic!("no span is made")).is_none());
+        assert!(message_span(&Default::default(), || panic!("no span is made")).is_none());
         ((), on)
     });
     tokio::task::spawn_blocking(move || drop(exporting)).await.unwrap();

@@ -1,7 +1,7 @@
 //! Tests of which `Admin` calls are retried.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use metasrv_fakes::replica::{FakeMetasrv, ResettingProxy, SilentPeer, reserved_addr, within};
@@ -12,6 +12,7 @@ use metasrv_proto::admin::{
     Member, Region, TransferLeadershipRequest, TransferLeadershipResponse,
 };
 use metasrv_proto::meta::Role;
+use parking_lot::Mutex;
 use tokio_stream::Iter;
 use tonic::{Code, Request, Response, Status};
 
@@ -35,12 +36,13 @@ struct Script {
 impl Script {
     async fn play(&self) -> Result<(), Status> {
         self.calls.fetch_add(1, Ordering::SeqCst);
-        let does = self.does.lock().expect("no panic").clone();
+        let does = self.does.lock().clone();
         match does {
             Does::Answers => Ok(()),
             Does::Says(code) => Err(Status::new(code, "said by the fake")),
             Does::NamesLeader(addr) => {
                 let mut status = Status::failed_precondition("this replica does not lead");
+                status.metadata_mut().insert("metasrv-not-leader", "true".parse().expect("printable"));
                 status.metadata_mut().insert("metasrv-leader", addr.parse().expect("printable"));
                 Err(status)
             }
@@ -49,7 +51,7 @@ impl Script {
     }
 
     fn does(&self, does: Does) {
-        *self.does.lock().expect("no panic") = does;
+        *self.does.lock() = does;
     }
 }
 
@@ -255,7 +257,7 @@ async fn only_a_failed_connection_is_evicted() {
     let (fake, script) = replica(Does::Answers).await;
     let (addr, client) = (fake.addr.clone(), client_with([fake.addr.as_str()], Role::Frontend, |_| {}));
     for code in [Code::NotFound, Code::PermissionDenied, Code::FailedPrecondition, Code::Unavailable] {
-        *script.does.lock().unwrap() = Does::Says(code);
+        *script.does.lock() = Does::Says(code);
         client.admin().nodes_seen_by(&addr).await.expect_err("a refusal");
         assert!(client.channels().contains(&addr), "{code:?}");
     }

@@ -2,11 +2,12 @@
 //! foreign keys as the datanode SDK does.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_proto::admin::{KeyRange, Route as WireRoute, WatchRoutesResponse};
 use metasrv_proto::key::refusal;
+use parking_lot::{Mutex, MutexGuard};
 use tonic::Status;
 
 use crate::route_cache::SharedRoutes;
@@ -77,7 +78,7 @@ impl Regions {
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap()
+        self.state.lock()
     }
 
     /// Delivers all pending route changes to the watch.

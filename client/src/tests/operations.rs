@@ -115,8 +115,7 @@ async fn a_lost_answer_is_asked_for_again_only_where_twice_is_once() {
 /// notice the loss.
 #[tokio::test]
 async fn a_recovery_outlasts_the_leader_of_an_erased_store() {
-    let not_leader =
-        || ScriptedReply::Error(Code::FailedPrecondition, "this replica does not lead".to_owned());
+    let not_leader = || ScriptedReply::NotLeader;
     let (fake, operations) = replica(not_leader).await;
     let erase = async {
         eventually("the leader is called", || !operations.calls().is_empty()).await;

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::{pending, ready};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use metasrv_proto::admin::{self, KeyRange, WatchRoutesResponse};
 use metasrv_proto::key::refusal;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
@@ -82,14 +83,14 @@ impl Cluster {
 
     /// Replaces the faults of all datanodes.
     fn set_faults(&self, faults: &[(u64, Fault)]) {
-        *self.faults.lock().unwrap() = faults.iter().copied().collect();
+        *self.faults.lock() = faults.iter().copied().collect();
     }
 
     /// Returns the id of the datanode that served the request.
     async fn serve(&self, to: Route) -> Result<u64, Status> {
         assert_eq!(*to.node_addr, format!("n{}:1", to.node_id));
-        self.attempts.lock().unwrap().push(to.node_id);
-        let fault = self.faults.lock().unwrap().get(&to.node_id).copied();
+        self.attempts.lock().push(to.node_id);
+        let fault = self.faults.lock().get(&to.node_id).copied();
         match fault.unwrap_or(Fault::Takes(ms(1))) {
             Fault::Fails(code) => return Err(Status::new(code, "scripted")),
             Fault::Hangs => pending().await,
@@ -112,7 +113,7 @@ impl Cluster {
     }
 
     fn attempts_at(&self, node: u64) -> usize {
-        self.attempts.lock().unwrap().iter().filter(|at| **at == node).count()
+        self.attempts.lock().iter().filter(|at| **at == node).count()
     }
 }
 
@@ -222,7 +223,7 @@ async fn a_read_without_followers_leaves_a_hung_leader_after_a_failover() {
         cluster.publish(route(1, 2, 2, &[]));
     };
     assert_eq!(tokio::join!(cluster.read(1), fail_over).0.unwrap(), 2);
-    assert_eq!(*cluster.attempts.lock().unwrap(), [1, 2]);
+    assert_eq!(*cluster.attempts.lock(), [1, 2]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -230,9 +231,9 @@ async fn reads_that_are_always_slow_are_soon_sent_only_once() {
     let cluster = Cluster::new();
     cluster.set_faults(&[1, 2, 3].map(|node| (node, Fault::Takes(ms(300)))));
     cluster.served(1, 10).await;
-    cluster.attempts.lock().unwrap().clear();
+    cluster.attempts.lock().clear();
     assert_eq!(cluster.served(1, 90).await, [(1, 30), (2, 30), (3, 30)]);
-    assert_eq!(cluster.attempts.lock().unwrap().len(), 90);
+    assert_eq!(cluster.attempts.lock().len(), 90);
 }
 
 #[tokio::test(start_paused = true)]
@@ -246,10 +247,7 @@ async fn a_read_that_no_copy_serves_ends_within_its_limit() {
         let (cluster, began) = (Cluster::new(), Instant::now());
         cluster.set_faults(&[1, 2, 3].map(|node| (node, fault)));
         assert_eq!(Status::from(cluster.read(1).await.unwrap_err()).code(), code);
-        assert!(
-            began.elapsed() <= LIMIT && cluster.attempts.lock().unwrap().len() <= most_attempts,
-            "{code:?}"
-        );
+        assert!(began.elapsed() <= LIMIT && cluster.attempts.lock().len() <= most_attempts, "{code:?}");
     }
     let unknown = Cluster::new().read(7).await;
     assert!(matches!(unknown, Err(CallError::TimedOut { .. })), "{unknown:?}");

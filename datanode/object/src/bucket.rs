@@ -8,8 +8,8 @@
 
 use std::fmt;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -17,20 +17,20 @@ use bytes::Bytes;
 use futures_util::future::select;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use metasrv_core::guard::{self, Rule};
+use metasrv_core::guard::Rule;
 use object_store::path::Path;
 use object_store::{
     CopyOptions, Error, GetOptions, GetRange, GetResult, GetResultPayload, ListResult, MultipartUpload,
     ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode, PutMultipartOptions, PutOptions, PutPayload,
     PutResult, Result, UpdateVersion, UploadPart,
 };
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::diagnosis::{self, SILENT, permanent, transient};
 use crate::health::{Access, Health};
 use crate::location::Location;
-use crate::mutex::lock;
 use crate::names::Kind;
 
 /// A small request that takes longer counts against the bucket's health. On S3, it is also sent a second time.
@@ -235,12 +235,12 @@ impl Bucket {
 
     /// Returns the outcome of the last log write, and resets it.
     pub fn take_log_write(&self) -> LogWrite {
-        std::mem::take(&mut lock(&self.log_write))
+        std::mem::take(&mut self.log_write.lock())
     }
 
     /// Declares a path private, or ends that. The engine's probes for the work of other processes are then answered without a request.
     pub fn set_private_path(&self, path: Option<&str>) {
-        *lock(&self.private_path) = path.map(Path::from);
+        *self.private_path.lock() = path.map(Path::from);
     }
 
     /// Puts a small object whose body no other writer uses. After a broken connection it reads the object back, and resends if necessary.
@@ -289,9 +289,9 @@ impl Bucket {
 
     /// A private database has no boundary file, and no log object before its own fence.
     fn is_known_absent(&self, path: &Path) -> bool {
-        lock(&self.private_path).as_ref().is_some_and(|private| path.prefix_matches(private))
+        self.private_path.lock().as_ref().is_some_and(|private| path.prefix_matches(private))
             && (path.extension() == Some("boundary")
-                || (is_log(path) && *lock(&self.log_write) == LogWrite::None))
+                || (is_log(path) && *self.log_write.lock() == LogWrite::None))
     }
 
     /// Runs one request that transfers about `bytes`.
@@ -378,7 +378,7 @@ impl ObjectStore for Bucket {
     async fn put_opts(&self, path: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
         let options = self.adapt(options);
         if is_log(path) {
-            *lock(&self.log_write) = LogWrite::Sent;
+            *self.log_write.lock() = LogWrite::Sent;
         }
         for attempt in 1..=CREATE_ATTEMPTS {
             let result = self.put_patiently(path, &payload, &options).await;
@@ -387,7 +387,7 @@ impl ObjectStore for Bucket {
             }
             let is_conflict =
                 options.mode == PutMode::Create && matches!(result, Err(Error::AlreadyExists { .. }));
-            if !is_conflict || !guard::enabled(Rule::BucketVerifiesConflict) {
+            if !is_conflict || !Rule::BucketVerifiesConflict.is_enabled() {
                 return result;
             }
             // Status 409 is reported as "already exists", though the competing write may have failed too. The engine would then skip
@@ -395,7 +395,7 @@ impl ObjectStore for Bucket {
             match self.head(path).await {
                 Ok(found) => {
                     if is_log(path) && found.size == 0 {
-                        *lock(&self.log_write) = LogWrite::Fenced;
+                        *self.log_write.lock() = LogWrite::Fenced;
                     }
                     return result;
                 }

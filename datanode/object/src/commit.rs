@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use datanode::fencing::Point;
-use datanode::{Epoch, NotWritable, RegionId, Served, WriteGuard};
+use datanode::{DurableState, Epoch, NotWritable, RegionId, WriteGuard};
 use slatedb::WriteBatch;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -17,7 +17,6 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use crate::bucket::LogWrite;
 use crate::engine::{Engine, MAX_L0_TABLES, fresh_path};
 use crate::error::{Error, NOTHING_WRITTEN};
-use crate::mutex::lock;
 use crate::node::Node;
 use crate::open::{self, Attempt};
 use crate::options::Options;
@@ -72,7 +71,7 @@ pub(crate) async fn write(
     let deadline = Instant::now() + node.options.request_timeout;
     let is_blocked = blocked_engine(&region).is_some();
     let number = {
-        let mut queue = lock(&region.queue);
+        let mut queue = region.queue.lock();
         queue.expire(|| not_started(node));
         if is_blocked && queue.bytes as u64 >= node.options.write_buffer_bytes / BLOCKED_QUEUE_SHARE {
             return Err(Error::Overloaded);
@@ -92,7 +91,7 @@ pub(crate) async fn write(
     if let Ok(result) = timeout_at(deadline, &mut answer).await {
         return result.unwrap_or_else(|_| Err(Error::Unknown("the commit was aborted".to_owned())));
     }
-    let mut queue = lock(&region.queue);
+    let mut queue = region.queue.lock();
     match queue
         .writes
         .binary_search_by_key(&number, |write| write.number)
@@ -113,14 +112,14 @@ async fn run(node: Arc<Node>, region: Arc<Region>) {
     impl Drop for Running<'_> {
         fn drop(&mut self) {
             if std::thread::panicking() {
-                lock(&self.0.queue).has_task = false;
+                self.0.queue.lock().has_task = false;
             }
         }
     }
     let _running = Running(&region);
     loop {
         let start = {
-            let mut queue = lock(&region.queue);
+            let mut queue = region.queue.lock();
             queue.expire(|| not_started(&node));
             if queue.writes.is_empty() {
                 queue.has_task = false;
@@ -168,7 +167,7 @@ fn next_start(node: &Node, queue: &mut Queue) -> Option<Instant> {
     let (now, Options { commit_interval, commit_budget, .. }) = (Instant::now(), &node.options);
     let own = reserve(&mut queue.due, now, *commit_interval, BURST);
     let shared = commit_budget
-        .map(|budget| reserve(&mut lock(&node.commit_due), now, Duration::from_secs(1) / budget, budget));
+        .map(|budget| reserve(&mut node.commit_due.lock(), now, Duration::from_secs(1) / budget, budget));
     Some(own.max(shared.unwrap_or(now))).filter(|start| *start > now)
 }
 
@@ -214,7 +213,7 @@ async fn throttle(region: &Region, bytes: u64) {
 async fn commit(node: &Arc<Node>, region: &Arc<Region>) -> u64 {
     let ready = writable_engine(node, region).await;
     let writes = {
-        let mut queue = lock(&region.queue);
+        let mut queue = region.queue.lock();
         queue.expire(|| not_started(node));
         queue.take_batch()
     };
@@ -245,7 +244,7 @@ async fn commit(node: &Arc<Node>, region: &Arc<Region>) -> u64 {
         {
             let mut state = region.state();
             state.has_served = true;
-            state.served = state.served.max(Some(Served::new(epoch, engine.bucket().last_log())));
+            state.served = state.served.max(Some(DurableState::new(epoch, engine.bucket().last_log())));
         }
         node.options.pauses.reach(Point::BeforeConfirm).await;
     }
@@ -305,7 +304,7 @@ async fn writable_engine(node: &Node, region: &Region) -> Result<(Epoch, Arc<Cla
             .update(node.bucket(), &claim.stored, |record| record.database = Some(engine.path.clone()))
             .await?;
         // The swap has just checked the record.
-        lock(&region.queue).watch.get_or_insert((Instant::now(), false));
+        region.queue.lock().watch.get_or_insert((Instant::now(), false));
         claim = match Attempt::from_swap(swap, Some(engine)) {
             Attempt::Done(claim) => claim,
             Attempt::Retry(_) => open::reopen(node, region, epoch).await?,
@@ -356,7 +355,7 @@ async fn confirm(node: &Node, region: &Region, engine: &Engine) -> Result<(), Er
 
 /// Reads the record beside a commit under `epoch`. No write waits for the result.
 fn watch_record(node: &Arc<Node>, region: &Arc<Region>, epoch: Epoch) {
-    let mut queue = lock(&region.queue);
+    let mut queue = region.queue.lock();
     if queue.watch.is_some_and(|(began, is_running)| is_running || began.elapsed() < WATCH_INTERVAL) {
         return;
     }
@@ -372,6 +371,6 @@ fn watch_record(node: &Arc<Node>, region: &Arc<Region>, epoch: Epoch) {
             Ok(stored) => region.observe(&stored.record),
             Err(_) => {}
         }
-        lock(&region.queue).watch = Some((began, false));
+        region.queue.lock().watch = Some((began, false));
     });
 }

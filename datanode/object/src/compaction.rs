@@ -27,7 +27,6 @@ use tokio::time::timeout;
 use crate::engine::{BLOCK_SIZE, Engine};
 use crate::error::Error;
 use crate::keys::Span;
-use crate::mutex::lock;
 use crate::node::Node;
 
 /// The number of level-0 tables at which they are compacted.
@@ -190,7 +189,7 @@ pub(crate) async fn collect_garbage(node: &Node, region: RegionId, engine: &Engi
         .build();
     collector.run_gc_once().await;
     // Read before the manifest, so that a compaction which ends in between shows its checkpoint.
-    let replaced = lock(&engine.replaced_tables).clone();
+    let replaced = engine.replaced_tables.lock().clone();
     engine.db.refresh_manifest().await.map_err(failed)?;
     // Each compaction leaves a checkpoint for `gc_delay`. Without any checkpoint, a replaced table has no readers.
     let manifest = engine.db.manifest();
@@ -208,14 +207,14 @@ pub(crate) async fn collect_garbage(node: &Node, region: RegionId, engine: &Engi
             Err(error) => return Err(error.into()),
         }
     }
-    lock(&engine.replaced_tables).retain(|id| !replaced.contains(id));
+    engine.replaced_tables.lock().retain(|id| !replaced.contains(id));
     Ok(())
 }
 
 /// Remembers the replaced tables that the engine's collector skips: it deletes only tables that are older than the newest level-0 table,
 /// and a region without writes gets no newer one.
 fn note_replaced(engine: &Engine, before: &VersionedManifest, after: &VersionedManifest) {
-    let mut replaced = lock(&engine.replaced_tables);
+    let mut replaced = engine.replaced_tables.lock();
     replaced.extend(before.all_sst_views().map(|table| table.sst.id));
     for table in after.all_sst_views() {
         replaced.remove(&table.sst.id);

@@ -1,13 +1,14 @@
 //! One open SlateDB database, with the settings that this storage relies on.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 
 use datanode::{Epoch, RegionId};
 use futures_util::TryStreamExt as _;
-use metasrv_core::guard::{self, Rule};
+use metasrv_core::guard::Rule;
 use object_store::{ObjectMeta, ObjectStore as _};
+use parking_lot::Mutex;
 use slatedb::admin::Admin;
 use slatedb::config::{CloseOptions, EpochClaim, FlushOptions, FlushType, Settings, SstBlockSize};
 use slatedb::db_cache::DbCache;
@@ -22,7 +23,6 @@ use tokio::time::Instant;
 use crate::bucket::{Bucket, CancelOnDrop, number};
 use crate::clock::DatabaseClock;
 use crate::error::Error;
-use crate::mutex::lock;
 use crate::options::Options;
 use crate::records::MAX_CONFLICTS;
 use crate::{cut_logs, keys, names};
@@ -268,7 +268,7 @@ impl Engines {
             .with_system_clock(clock.clone())
             .with_sst_block_size(BLOCK_SIZE)
             .with_seed(rand::random());
-        if let Some(expected) = expected.filter(|_| guard::enabled(Rule::BucketOpenExpectsEpoch)) {
+        if let Some(expected) = expected.filter(|_| Rule::BucketOpenExpectsEpoch.is_enabled()) {
             builder = builder.with_epoch_claim(EpochClaim::ExpectCurrent(expected));
         }
         // A half-built database has tasks that only `close` ends. So the build runs to its end, which the dropped scope hastens.
@@ -337,7 +337,7 @@ impl Engine {
     }
 
     pub fn activity(&self) -> Activity {
-        *lock(&self.activity)
+        *self.activity.lock()
     }
 
     /// Passes the current manifest to a closure, without copying it.
@@ -358,7 +358,7 @@ impl Engine {
 
     /// Counts one log object, and starts a flush if one is due.
     pub fn note_write(self: &Arc<Self>, bytes: u64, deletes: u64) {
-        let mut activity = lock(&self.activity);
+        let mut activity = self.activity.lock();
         self.all_unflushed.fetch_add(bytes, Relaxed);
         activity.unflushed_bytes += bytes;
         activity.unflushed_log_objects += 1;
@@ -400,7 +400,7 @@ impl Engine {
             () = self.bucket().cancelled() => return Err(Error::Unavailable(format!("region {} was closed", self.region))),
         };
         flushed.map_err(|error| Error::from_engine(self.region, &error))?;
-        let mut activity = lock(&self.activity);
+        let mut activity = self.activity.lock();
         let bytes = before.unflushed_bytes.min(activity.unflushed_bytes);
         self.all_unflushed.fetch_sub(bytes, Relaxed);
         activity.unflushed_bytes -= bytes;
@@ -413,7 +413,7 @@ impl Engine {
 
 impl Drop for Engine {
     fn drop(&mut self) {
-        self.all_unflushed.fetch_sub(lock(&self.activity).unflushed_bytes, Relaxed);
+        self.all_unflushed.fetch_sub(self.activity.lock().unflushed_bytes, Relaxed);
         self.runtime.spawn(close(self.db.clone()));
     }
 }

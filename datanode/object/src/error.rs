@@ -1,14 +1,14 @@
 //! The errors of this crate, and their gRPC status codes.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use datanode::prelude::Status;
 use datanode::{Epoch, NotWritable, RegionError, RegionId};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::diagnosis;
-use crate::mutex::lock;
 
 /// The start of a message by which a client tells a refused write from a broken connection.
 pub(crate) const NOTHING_WRITTEN: &str = "nothing was written";
@@ -142,7 +142,7 @@ impl From<Error> for Status {
             }
         };
         static LOGGED_AT: Mutex<Option<Instant>> = Mutex::new(None);
-        let mut logged_at = lock(&LOGGED_AT);
+        let mut logged_at = LOGGED_AT.lock();
         if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             *logged_at = Some(Instant::now());
             drop(logged_at);

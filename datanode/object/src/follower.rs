@@ -7,13 +7,14 @@
 //! table, and then the blocks of whole tables, newest first.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use datanode::{Epoch, FollowOutcome, RegionId};
 use object_store::ObjectStoreExt as _;
+use parking_lot::Mutex;
 use slatedb::config::DbReaderOptions;
 use slatedb::db_cache::{CacheKind, CachedEntry, CachedKey, DbCache};
 use slatedb::manifest::{SsTableId, SsTableView};
@@ -24,7 +25,6 @@ use tokio::time::Instant;
 use crate::bucket::Bucket;
 use crate::error::Error;
 use crate::keys::Span;
-use crate::mutex::lock;
 use crate::node::Node;
 use crate::{records, sizes};
 
@@ -131,7 +131,7 @@ pub(crate) async fn follow(
     };
     seen.newest_at = began;
     let parts = parts_by_priority(&seen.manifest, &record.span());
-    let wanted = lock(&node.followers).reserve(region, node.options.cache_capacity() / 2, parts);
+    let wanted = node.followers.lock().reserve(region, node.options.cache_capacity() / 2, parts);
     let stale: Vec<_> =
         loaded.extract_if(.., |part, _| !wanted.contains(part)).flat_map(|(_, keys)| keys).collect();
     remove_entries(node, stale).await;
@@ -144,7 +144,7 @@ pub(crate) async fn follow(
             none => none.insert(Reader::open(node, bucket, region, path).await?),
         };
         reader.load(bucket, seen, &part).await.map_err(|error| Error::from_engine(region, &error))?;
-        loaded.insert(part, std::mem::take(&mut lock(&reader.cache.inserted)));
+        loaded.insert(part, std::mem::take(&mut reader.cache.inserted.lock()));
     }
     Ok(FollowOutcome::Current)
 }
@@ -259,7 +259,7 @@ impl Drop for Reader {
             // A reader has nothing to write, so an error loses nothing.
             let _ = db.close().await;
             // These entries belong to a part whose load was interrupted. No follower would ever evict them.
-            let orphans = std::mem::take(&mut *lock(&cache.inserted));
+            let orphans = std::mem::take(&mut *cache.inserted.lock());
             for key in orphans {
                 cache.shared.remove(&key).await;
             }
@@ -280,7 +280,7 @@ impl DbCache for RecordingCache {
     }
 
     async fn insert(&self, key: CachedKey, value: CachedEntry) {
-        lock(&self.inserted).push(key.clone());
+        self.inserted.lock().push(key.clone());
         self.shared.insert(key, value).await;
     }
 

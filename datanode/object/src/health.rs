@@ -1,11 +1,9 @@
 //! Tracks whether the bucket works, and how long a request takes.
 
-use std::sync::Mutex;
+use parking_lot::Mutex;
 use std::time::Duration;
 
 use tokio::time::Instant;
-
-use crate::mutex::lock;
 
 /// Requests must fail for this long, with no success, before that counts as an outage.
 const OUTAGE_AFTER: Duration = Duration::from_secs(2);
@@ -33,7 +31,7 @@ struct State {
 impl Health {
     /// Notes an answer. `latency` is given for small requests only.
     pub fn succeeded(&self, access: Access, latency: Option<Duration>) {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         state.failures[access as usize] = None;
         state.last_success = Some(Instant::now());
         // The estimate falls quickly and rises slowly: it should show the distance to the bucket, not a queue on this machine.
@@ -45,40 +43,40 @@ impl Health {
     }
 
     pub fn failed(&self, access: Access, message: String) {
-        let failure = &mut lock(&self.0).failures[access as usize];
+        let failure = &mut self.0.lock().failures[access as usize];
         *failure = Some((failure.as_ref().map_or_else(Instant::now, |(since, _)| *since), message));
     }
 
     /// Notes that a commit which began at `began` is durable.
     pub fn committed(&self, began: Instant) {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         state.last_commit = state.last_commit.max(Some(began));
     }
 
     /// Returns the time since the latest successful commit began.
     pub fn last_commit_age(&self) -> Option<Duration> {
-        lock(&self.0).last_commit.map(|began| began.elapsed())
+        self.0.lock().last_commit.map(|began| began.elapsed())
     }
 
     /// The latest failure that no success has followed.
     pub fn failure(&self) -> Option<String> {
-        lock(&self.0).failures.iter().flatten().next().map(|(_, message)| message.clone())
+        self.0.lock().failures.iter().flatten().next().map(|(_, message)| message.clone())
     }
 
     /// Returns the message of the last write, if the bucket has refused it for lack of space.
     pub fn full(&self) -> Option<String> {
-        let failure = lock(&self.0).failures[Access::Write as usize].clone();
+        let failure = self.0.lock().failures[Access::Write as usize].clone();
         failure.map(|(_, message)| message).filter(|message| crate::diagnosis::is_full(message))
     }
 
     /// Returns whether the bucket has ever answered a request.
     pub fn has_answered(&self) -> bool {
-        lock(&self.0).last_success.is_some()
+        self.0.lock().last_success.is_some()
     }
 
     /// Describes the current outage, if there is one.
     pub fn outage(&self) -> Option<String> {
-        let state = lock(&self.0);
+        let state = self.0.lock();
         let (since, message) = state.failures.iter().flatten().min_by_key(|(since, _)| *since)?;
         let length = since.elapsed();
         (length >= OUTAGE_AFTER)
@@ -86,11 +84,11 @@ impl Health {
     }
 
     pub fn is_quiet_for(&self, length: Duration) -> bool {
-        lock(&self.0).last_success.is_none_or(|at| at.elapsed() >= length)
+        self.0.lock().last_success.is_none_or(|at| at.elapsed() >= length)
     }
 
     /// The typical time of a small request.
     pub fn latency(&self) -> Duration {
-        lock(&self.0).latency.unwrap_or_default()
+        self.0.lock().latency.unwrap_or_default()
     }
 }

@@ -54,7 +54,6 @@ mod keys;
 mod listing;
 mod location;
 mod maintenance;
-mod mutex;
 mod names;
 mod node;
 mod open;

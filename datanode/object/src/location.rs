@@ -302,7 +302,7 @@ fn client_options(variables: &Variables) -> Result<ClientOptions, Error> {
     let Some(file) = variables.get("AWS_CA_BUNDLE") else { return Ok(ClientOptions::new()) };
     let pem = std::fs::read(file)
         .or_else(|error| invalid(format!("AWS_CA_BUNDLE: cannot read {file}: {error}")))?;
-    match Certificate::from_pem_bundle(pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&pem)) {
+    match Certificate::from_pem_bundle(encoding_rs::UTF_8.decode(&pem).0.as_bytes()) {
         Ok(roots) if !roots.is_empty() => {
             Ok(roots.into_iter().fold(ClientOptions::new(), ClientOptions::with_root_certificate))
         }

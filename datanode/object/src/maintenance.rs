@@ -14,7 +14,6 @@ use crate::compaction::{self, Scope};
 use crate::damage::Tables;
 use crate::engine::{Engine, MAX_L0_TABLES};
 use crate::error::Error;
-use crate::mutex::lock;
 use crate::node::Node;
 use crate::open::Attempt;
 use crate::region::{Claim, Region};
@@ -92,7 +91,7 @@ pub(crate) async fn run(node: Weak<Node>) {
                 _ => (Lane::Quick, &quick),
             };
             let Ok(slot) = Arc::clone(slots).try_acquire_owned() else { continue };
-            let mut schedule = lock(&region.schedule);
+            let mut schedule = region.schedule.lock();
             schedule.lanes[lane as usize].is_running = true;
             let (node, region, created) = (Arc::clone(&node), Arc::clone(&region), schedule.created);
             tokio::spawn(async move {
@@ -153,7 +152,7 @@ fn due_jobs(node: &Node, region: &Region) -> [Option<Job>; 2] {
         (state.claim.clone().filter(|_| state.is_writable), state.has_served)
     };
     let Some(claim) = claim else { return [None, None] };
-    let (schedule, now) = (lock(&region.schedule), Instant::now());
+    let (schedule, now) = (region.schedule.lock(), Instant::now());
     let is_free = |lane: Lane| {
         let state = schedule.lanes[lane as usize];
         !state.is_running && state.retry_at.is_none_or(|at| at <= now)
@@ -218,7 +217,7 @@ async fn run_job(node: Arc<Node>, region: Arc<Region>, job: Job) -> Result<(), E
         (Job::Release, _) => node.within(JOB_TIMEOUT, "a release", release(node, region)).await,
         (Job::PollRecord, _) => {
             {
-                let poll = &mut lock(&region.schedule).poll;
+                let poll = &mut region.schedule.lock().poll;
                 let pause = Backoff::new(TICK, node.options.gc_delay).after(poll.1);
                 *poll = (Instant::now() + pause, pause);
             }
@@ -244,7 +243,7 @@ async fn run_job(node: Arc<Node>, region: Arc<Region>, job: Job) -> Result<(), E
                 compaction::collect_garbage(node, region.id, engine),
             )
             .await?;
-            let mut schedule = lock(&region.schedule);
+            let mut schedule = region.schedule.lock();
             (schedule.collected_at, schedule.collect_at) = (Some(began), None);
             // Log objects from the last `gc_delay` are still there.
             if engine.activity().last_write.elapsed() < node.options.gc_delay + IDLE {
@@ -263,7 +262,7 @@ fn finish(
     (lane, job, created): (Lane, Job, Instant),
     result: Result<(), Error>,
 ) {
-    let mut schedule = lock(&region.schedule);
+    let mut schedule = region.schedule.lock();
     if schedule.created != created {
         return;
     }
@@ -317,7 +316,7 @@ async fn release(node: &Node, region: &Region) -> Result<(), Error> {
     for source in &sources {
         take_over::release(node, source).await?;
         if let Ok(local) = node.region(datanode::RegionId(source.region)) {
-            lock(&local.schedule).poll.0 = Instant::now();
+            local.schedule.lock().poll.0 = Instant::now();
         }
     }
     let forget = async {
@@ -346,7 +345,7 @@ async fn verify(node: &Node, region: &Region, engine: &Engine) -> Result<(), Err
         manifest: &engine.db.manifest(),
     };
     let missing = tables.find_missing().await?;
-    lock(&region.schedule).verify_at = missing.is_some().then(|| Instant::now() + VERIFY_INTERVAL);
+    region.schedule.lock().verify_at = missing.is_some().then(|| Instant::now() + VERIFY_INTERVAL);
     if let Some(keeper) = node.keeper.get().and_then(Weak::upgrade) {
         let error =
             missing.map(|path| Error::Missing { region: region.id, why: format!("{path} is missing") });
@@ -386,7 +385,7 @@ async fn survey(node: &Node, region: &Region, claim: &Claim, engine: &Engine) ->
     region.table_bytes.store(bytes, Relaxed);
     let pins = manifest.checkpoints().iter().filter(|checkpoint| checkpoint.expire_time.is_none()).count();
     let garbage_marks = (manifest.replay_after_wal_id(), pins);
-    let mut schedule = lock(&region.schedule);
+    let mut schedule = region.schedule.lock();
     let (flushed, pinned) = schedule.survey.as_ref().map_or((0, 0), |old| old.garbage_marks);
     let now = node.engines.clock.now();
     if pins < pinned {

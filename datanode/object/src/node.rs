@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use datanode::{Epoch, FitCheck, NotWritable, RegionAliveKeeper, RegionId, StorageOrigin};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
@@ -15,7 +16,6 @@ use crate::engine::Engines;
 use crate::error::Error;
 use crate::follower::Followers;
 use crate::identity::{self, Identity};
-use crate::mutex::lock;
 use crate::options::Options;
 use crate::presence::Presence;
 use crate::region::Region;
@@ -54,15 +54,15 @@ impl Node {
     }
 
     pub fn region(&self, id: RegionId) -> Result<Arc<Region>, Error> {
-        lock(&self.regions).get(&id).cloned().ok_or(Error::NotWritable(NotWritable::NotOpen(id)))
+        self.regions.lock().get(&id).cloned().ok_or(Error::NotWritable(NotWritable::NotOpen(id)))
     }
 
     pub fn region_or_insert(&self, id: RegionId) -> Arc<Region> {
-        Arc::clone(lock(&self.regions).entry(id).or_insert_with(|| Arc::new(Region::new(id))))
+        Arc::clone(self.regions.lock().entry(id).or_insert_with(|| Arc::new(Region::new(id))))
     }
 
     pub fn all_regions(&self) -> Vec<Arc<Region>> {
-        lock(&self.regions).values().cloned().collect()
+        self.regions.lock().values().cloned().collect()
     }
 
     /// Fails if the storage belongs to another installation. 0 means that the installation is unknown. For

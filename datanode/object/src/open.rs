@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use datanode::fencing::Point;
-use datanode::{Epoch, OpenRequest, Served};
+use datanode::{DurableState, Epoch, OpenRequest};
 use tokio::time::Instant;
 
 use crate::engine::Head;
@@ -120,7 +120,7 @@ fn finish(region: &Region, request: &OpenRequest, claim: Arc<Claim>) {
     state.epoch = Some(request.epoch);
     state.is_writable = is_writable && state.newest_epoch <= request.epoch;
     state.newest_epoch = state.newest_epoch.max(request.epoch);
-    state.served = state.served.max(Some(Served::new(request.epoch, 0))).filter(|_| is_writable);
+    state.served = state.served.max(Some(DurableState::new(request.epoch, 0))).filter(|_| is_writable);
 }
 
 async fn attempt(

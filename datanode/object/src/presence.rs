@@ -4,16 +4,16 @@
 //! differs. While a datanode has a lease, it keeps its lineage's *beacon* fresh: `scratch/clusters/STORAGE/LINEAGE`. A lineage
 //! without a beacon may change the bucket only after all other beacons have gone silent.
 
-use std::sync::{Mutex, Weak};
+use std::sync::Weak;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt as _};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::error::Error;
-use crate::mutex::lock;
 use crate::names::{SCRATCH, is_hex};
 use crate::node::Node;
 
@@ -81,7 +81,7 @@ pub(crate) async fn admit_lineage(node: &Node, lineage: u64) -> Result<(), Error
         // A process leaves its lineage only after that cluster has stopped.
         let others = beacons.iter().filter(|it| admitted.is_none_or(|left| !is_of(left, it)));
         let is_live = |it: &&ObjectMeta| {
-            let first_seen = *lock(&node.presence.first_seen).get_or_insert(it.last_modified);
+            let first_seen = *node.presence.first_seen.lock().get_or_insert(it.last_modified);
             !has_stopped(first_seen, it.last_modified, node.engines.clock.now())
         };
         let Some(live) = others.max_by_key(|it| it.last_modified).filter(is_live) else {
@@ -98,7 +98,7 @@ pub(crate) async fn admit_lineage(node: &Node, lineage: u64) -> Result<(), Error
         }
         sleep(POLL_INTERVAL).await;
     }
-    (*admitted, *lock(&node.presence.first_seen)) = (Some(lineage), None);
+    (*admitted, *node.presence.first_seen.lock()) = (Some(lineage), None);
     Ok(())
 }
 

@@ -10,7 +10,6 @@ use tokio::time::Instant;
 
 use crate::error::Error;
 use crate::keys::{self, Span};
-use crate::mutex::lock;
 use crate::node::Node;
 use crate::region::Claim;
 
@@ -38,7 +37,7 @@ fn begin(node: &Node, id: RegionId) -> Result<Arc<Claim>, Error> {
 fn failure(node: &Node, id: RegionId, claim: &Claim, error: &slatedb::Error) -> Error {
     let error = if claim.is_open() { Error::from_engine(id, error) } else { NotWritable::NotOpen(id).into() };
     if let (Error::Missing { .. }, Ok(region)) = (&error, node.region(id)) {
-        lock(&region.schedule).verify_at.get_or_insert_with(Instant::now);
+        region.schedule.lock().verify_at.get_or_insert_with(Instant::now);
     }
     error
 }

@@ -4,7 +4,7 @@
 //! and gives the safety argument.
 
 use datanode::{Epoch, KeyRange, RegionId, StoredRegion};
-use metasrv_core::guard::{self, Rule};
+use metasrv_core::guard::Rule;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
@@ -17,7 +17,7 @@ pub(crate) struct Record {
     /// A new random value in every version, so that a writer can recognize its own swap after a lost answer.
     pub nonce: u64,
     pub epoch: u64,
-    /// The process that leads under `epoch`. `None` is a seal: the rightful leader of that epoch may still open the region.
+    /// The process that writes under `epoch`. `None` is a seal: the rightful writer of that epoch may still open the region.
     pub owner: Option<u64>,
     /// A random value that every process replaces before it opens the database. While the value is unchanged,
     /// no other process has opened the database.
@@ -121,13 +121,12 @@ impl Record {
 
     /// The keys that a compaction must keep. For one database this never grows, so an outdated value is safe.
     pub fn retained(&self) -> Span {
-        let is_here = |hand_off: &&HandOff| {
-            hand_off.database == self.database && guard::enabled(Rule::BucketKeepsHandOff)
-        };
+        let is_here =
+            |hand_off: &&HandOff| hand_off.database == self.database && Rule::BucketKeepsHandOff.is_enabled();
         self.hand_offs.iter().filter(is_here).fold(self.span(), |all, hand_off| all.hull(&hand_off.span))
     }
 
-    /// Returns whether `process` may lead under `epoch`.
+    /// Returns whether `process` may write under `epoch`.
     pub fn admits(&self, epoch: Epoch, process: u64) -> bool {
         self.epoch < epoch.0 || (self.epoch == epoch.0 && self.owner.is_none_or(|owner| owner == process))
     }

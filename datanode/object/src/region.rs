@@ -1,17 +1,17 @@
 //! One region in this process.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use datanode::{Epoch, RegionId, Served};
+use datanode::{DurableState, Epoch, RegionId};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::bucket::Bucket;
 use crate::engine::{Engine, Head};
 use crate::error::Error;
-use crate::mutex::lock;
 use crate::queue::Queue;
 use crate::record::Record;
 use crate::records::{self, MAX_CONFLICTS, Swap, Versioned};
@@ -47,7 +47,7 @@ pub(crate) struct State {
     pub newest_epoch: Epoch,
     pub claim: Option<Arc<Claim>>,
     /// The state that this process has made durable under `epoch`. Its position is the number of a log object.
-    pub served: Option<Served>,
+    pub served: Option<DurableState>,
     /// The record and the database's head, which a migration's target prefetches in that order.
     pub prepared: Option<(Versioned, Option<Head>)>,
     /// When `prepared` was read. Set exactly while the region is open as a candidate or follower.
@@ -97,7 +97,7 @@ impl Region {
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     pub fn claim(&self) -> Option<Arc<Claim>> {
@@ -126,7 +126,7 @@ impl Region {
         let old = old.and_then(|old| old.engine.clone());
         if old.as_ref().map(Arc::as_ptr) != engine.as_ref().map(Arc::as_ptr) {
             old.iter().for_each(|old| old.bucket().cancel());
-            *lock(&self.schedule) = Schedule::default();
+            *self.schedule.lock() = Schedule::default();
         }
     }
 

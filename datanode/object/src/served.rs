@@ -2,7 +2,7 @@
 //!
 //! A record or a head that was read earlier may be outdated. So a finding counts only if a second read confirms it.
 
-use datanode::{Epoch, OpenRequest, RegionId, Served};
+use datanode::{DurableState, Epoch, OpenRequest, RegionId};
 use object_store::ObjectStoreExt as _;
 
 use crate::engine::Head;
@@ -14,7 +14,7 @@ use crate::records::{self, Versioned};
 /// The state that an open must find.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct Required {
-    pub served: Option<Served>,
+    pub served: Option<DurableState>,
     /// Whether the region belongs to a keyspace.
     pub has_range: bool,
 }
@@ -52,7 +52,7 @@ impl Required {
         head: Option<Head>,
     ) -> Result<Option<Versioned>, Error> {
         let state = |head: Option<Head>| {
-            Served::new(self.opened_at(&stored.record), head.map_or(0, |head| head.last_log))
+            DurableState::new(self.opened_at(&stored.record), head.map_or(0, |head| head.last_log))
         };
         let Some(served) = self.served.filter(|served| served.is_missing_from(state(head))) else {
             return Ok(None);

@@ -8,10 +8,10 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use datanode::{
-    Abilities, Epoch, FollowOutcome, Following, Halves, KeyRange, OpenAs, OpenOptions, OpenRequest, Position,
-    Progress, Recovery, RegionAliveKeeper, RegionError, RegionId, RegionRole, RegionServer, RegionSizes,
-    RegionStat, RemoteStorage, Served, Storage, StorageOrigin, StoredRegion, TakeOverCheck, TakeOverProposal,
-    WriteGuard,
+    Abilities, DurableState, Epoch, FollowOutcome, Following, Halves, KeyRange, OpenOptions, OpenRequest,
+    Position, Progress, Recovery, RegionAliveKeeper, RegionError, RegionId, RegionRole, RegionServer,
+    RegionSizes, RegionStat, RemoteStorage, Storage, StorageOrigin, StoredRegion, TakeOverCheck,
+    TakeOverProposal, WriteGuard,
 };
 use metasrv_core::recovery::adopts;
 use tokio::runtime::{Handle, Runtime};
@@ -24,7 +24,6 @@ use crate::error::Error;
 use crate::keys::Span;
 use crate::location::Location;
 use crate::maintenance::{self, MAX_ANCESTORS};
-use crate::mutex::lock;
 use crate::node::Node;
 use crate::options::Options;
 use crate::queue::Change;
@@ -253,7 +252,7 @@ impl ObjectRegions {
     /// Reads a key. Take a [`ReadGuard`](datanode::ReadGuard) before, and confirm it afterwards.
     ///
     /// # Errors
-    /// The region is not led here or lacks the key, or the bucket fails.
+    /// The region has no writer here or lacks the key, or the bucket fails.
     pub async fn get(&self, region: RegionId, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let key = Bytes::copy_from_slice(key);
         self.request("a get", move |node| async move { read::get(&node, region, &key).await }).await
@@ -265,7 +264,7 @@ impl ObjectRegions {
     /// and the last key followed by a zero byte continues the scan. Use a [`ReadGuard`](datanode::ReadGuard) as for a get.
     ///
     /// # Errors
-    /// The region is not led here, or the bucket fails.
+    /// The region has no writer here, or the bucket fails.
     pub async fn scan(&self, region: RegionId, start: &[u8], limit: usize) -> Result<Page, Error> {
         let start = Bytes::copy_from_slice(start);
         self.request("a scan", move |node| async move { read::scan(&node, region, &start, limit).await })
@@ -319,7 +318,7 @@ impl ObjectRegions {
 
 impl Drop for ObjectRegions {
     fn drop(&mut self) {
-        std::mem::take(&mut *lock(&self.node.regions)).values().for_each(|region| region.reset());
+        std::mem::take(&mut *self.node.regions.lock()).values().for_each(|region| region.reset());
     }
 }
 
@@ -369,9 +368,6 @@ async fn close(node: Arc<Node>, region: Arc<Region>) -> Result<(), Error> {
 #[async_trait]
 impl RegionServer for ObjectRegions {
     async fn open(&self, id: RegionId, options: OpenOptions) -> Result<(), RegionError> {
-        if options.kind == OpenAs::Leader {
-            return self.open_for_writing(&OpenRequest::new(id, options.epoch)).await;
-        }
         let prepare = move |node: Arc<Node>| async move {
             let region = node.region_or_insert(id);
             let _turn = region.take_turn().await;
@@ -387,23 +383,23 @@ impl RegionServer for ObjectRegions {
 
     async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
         // The follower's entries stay in the cache, where the writer finds them.
-        lock(&self.node.followers).remove(request.region);
+        self.node.followers.lock().remove(request.region);
         let limit = if request.loss_accepted { SALVAGE_TIMEOUT } else { OPEN_TIMEOUT };
         Ok(self.run(limit, "opening the region", |node| open_for_writing(node, request.clone())).await?)
     }
 
     async fn close(&self, id: RegionId) -> Result<(), RegionError> {
-        if let Some(follower) = lock(&self.node.followers).remove(id) {
+        if let Some(follower) = self.node.followers.lock().remove(id) {
             self.node.runtime.spawn(follower::evict(Arc::clone(&self.node), follower));
         }
-        let Some(region) = lock(&self.node.regions).remove(&id) else { return Ok(()) };
+        let Some(region) = self.node.regions.lock().remove(&id) else { return Ok(()) };
         Ok(self.run(OPEN_TIMEOUT, "closing the region", |node| close(node, region)).await?)
     }
 
     async fn set_role(&self, id: RegionId, epoch: Epoch, role: RegionRole) {
         if let Ok(region) = self.node.region(id) {
             let mut state = region.state();
-            state.has_served |= role == RegionRole::Leader && state.epoch == Some(epoch);
+            state.has_served |= role == RegionRole::Writer && state.epoch == Some(epoch);
         }
     }
 
@@ -513,7 +509,7 @@ impl Following for ObjectRegions {
                 "region {id} is open for writing on this datanode, so it cannot also be a follower here"
             )));
         }
-        let copy = lock(&self.node.followers).get_or_insert(id);
+        let copy = self.node.followers.lock().get_or_insert(id);
         // Dropping this future cancels the scope, so that the follow's requests do not compete with a promotion.
         let scope = self.node.bucket().scoped();
         let bucket = scope.0.clone();
@@ -558,7 +554,7 @@ impl Recovery for ObjectRegions {
 }
 
 impl Progress for ObjectRegions {
-    fn served(&self) -> Vec<(RegionId, Served)> {
+    fn served(&self) -> Vec<(RegionId, DurableState)> {
         self.node
             .all_regions()
             .iter()

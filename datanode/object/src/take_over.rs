@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use datanode::fencing::Point;
 use datanode::{Epoch, OpenRequest, RegionId, RegionPart};
-use metasrv_core::guard::{self, Rule};
+use metasrv_core::guard::Rule;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::clone::clone_pieces;
@@ -22,8 +22,8 @@ use crate::records::{self, MAX_CONFLICTS, Swap, Versioned};
 use crate::region::{Claim, Region};
 use crate::served::Required;
 
-/// The time for which the taker of a split waits for the source's leader to hand off. It then flushes the source itself, which makes
-/// that leader reopen its database.
+/// The time for which the taker of a split waits for the source's writer to hand off. It then flushes the source itself, which makes
+/// that writer reopen its database.
 const HAND_OFF_TIMEOUT: Duration = Duration::from_secs(2);
 
 const HAND_OFF_POLL: Duration = Duration::from_millis(25);
@@ -83,7 +83,7 @@ pub(crate) async fn change_range(
 
 async fn flush(claim: &Claim) -> Result<(), Error> {
     match &claim.engine {
-        Some(engine) if guard::enabled(Rule::BucketFlushesBeforeClone) => engine.flush().await,
+        Some(engine) if Rule::BucketFlushesBeforeClone.is_enabled() => engine.flush().await,
         _ => Ok(()),
     }
 }

@@ -1,7 +1,7 @@
 //! Tools for tests: a store that counts, delays, holds and fails requests, and the adapter for the contract test.
 
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -15,10 +15,10 @@ use object_store::{
     CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
     PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
+use parking_lot::Mutex;
 
 use crate::compaction::{self, Scope};
 use crate::error::Error;
-use crate::mutex::lock;
 use crate::queue::Change;
 use crate::server::ObjectRegions;
 use crate::{commit, diagnosis};
@@ -76,7 +76,7 @@ impl FaultyStore {
 
     /// Adds this time to every request.
     pub fn set_delay(&self, delay: Duration) {
-        lock(&self.state).delay = delay;
+        self.state.lock().delay = delay;
     }
 
     /// Lets `hook` decide on each request. The request waits as long as the hook does.
@@ -84,17 +84,17 @@ impl FaultyStore {
         &self,
         hook: impl Fn(Request) -> F + Send + Sync + 'static,
     ) {
-        lock(&self.state).hook = Some(Arc::new(move |request| hook(request).boxed()));
+        self.state.lock().hook = Some(Arc::new(move |request| hook(request).boxed()));
     }
 
     /// Lets all later requests pass.
     pub fn clear_hook(&self) {
-        lock(&self.state).hook = None;
+        self.state.lock().hook = None;
     }
 
     /// Returns the requests since the last call.
     pub fn take_requests(&self) -> Vec<Request> {
-        std::mem::take(&mut lock(&self.state).log)
+        std::mem::take(&mut self.state.lock().log)
     }
 
     async fn call<T>(
@@ -105,7 +105,7 @@ impl FaultyStore {
     ) -> Result<T> {
         let request = Request { method, path: path.map(ToString::to_string).unwrap_or_default() };
         let (delay, hook) = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             state.log.push(request.clone());
             (state.delay, state.hook.clone())
         };

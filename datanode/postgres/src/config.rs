@@ -24,9 +24,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(30);
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 
-/// libpq reads `tcp_user_timeout` as milliseconds, and earlier versions of this crate as seconds. Values up to this one are seconds.
-const MAX_USER_TIMEOUT_SECONDS: u64 = 300;
-
 const DEFAULT_PORT: u16 = 5432;
 
 /// The directories in which distributions, and PostgreSQL itself, put the server's socket.
@@ -154,7 +151,6 @@ impl Settings {
         parameters.rename("fallback_application_name", "application_name");
         let user_timeout = match parameters.take("tcp_user_timeout").map(|value| value.parse::<u64>()) {
             None | Some(Ok(0)) => DEAD_PEER_TIMEOUT,
-            Some(Ok(seconds @ ..=MAX_USER_TIMEOUT_SECONDS)) => Duration::from_secs(seconds),
             Some(Ok(milliseconds)) => Duration::from_millis(milliseconds),
             Some(Err(_)) => return Err(invalid("invalid value for option `tcp_user_timeout`")),
         };
@@ -194,7 +190,7 @@ impl Settings {
             let is_default_socket = SOCKET_DIRECTORIES.contains(&server.host.as_str());
             let host = if is_default_socket { "localhost" } else { &server.host };
             let wanted = [host, &server.port.to_string(), self.common.get_dbname().unwrap_or(user), user];
-            password_file::find(&String::from_utf8_lossy(&text), wanted)
+            password_file::find(&encoding_rs::UTF_8.decode(&text).0, wanted)
         })
     }
 }

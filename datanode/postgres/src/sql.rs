@@ -22,13 +22,11 @@ pub fn in_range(column: &'static str, keys: &KeyRange) -> String {
 }
 
 pub(crate) fn bytea(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    let hex: String = digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect();
-    format!("decode('{hex}', 'hex')")
+    format!("decode('{}', 'hex')", const_hex::encode(bytes))
 }
 
-pub(crate) fn from_hex(text: &str) -> Vec<u8> {
-    (0..text.len()).step_by(2).filter_map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok()).collect()
+pub(crate) fn from_hex(text: &str) -> Result<Vec<u8>> {
+    const_hex::decode(text).map_err(Error::failed)
 }
 
 pub(crate) fn text(text: &str) -> String {

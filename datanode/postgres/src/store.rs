@@ -410,8 +410,8 @@ async fn list_regions(pool: &Pool, selection: &str) -> Result<Vec<StoredRegion>>
             let range = KeyRange {
                 keyspace_id: column::<i64>(&row, 3)?.cast_unsigned(),
                 hashed: column::<char>(&row, 4)? == 't',
-                start: from_hex(&column::<String>(&row, 5)?),
-                end: from_hex(&column::<String>(&row, 6)?),
+                start: from_hex(&column::<String>(&row, 5)?)?,
+                end: from_hex(&column::<String>(&row, 6)?)?,
             };
             region.ranges.push((Epoch(column(&row, 2)?), range));
         }

@@ -4,10 +4,10 @@
 //! would save as much, but that statement would commit outside the fence if a cancel or a pooler refused `BEGIN`.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use datanode::shard::Result;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tokio_postgres::SimpleQueryRow;
@@ -45,7 +45,7 @@ pub(crate) struct Successors(Mutex<VecDeque<Waiter>>);
 
 impl Successors {
     fn waiters(&self) -> MutexGuard<'_, VecDeque<Waiter>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns a connection. If a commit has already sent `sql` on it, also returns the rows. `sql` must not wait for a row lock,

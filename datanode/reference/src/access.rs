@@ -4,12 +4,12 @@
 //! come from metasrv, and only a sidecar's request fetches them.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use datanode::{NotWritable, RegionAliveKeeper, RegionId};
 use metasrv_client::MetaClient;
 use metasrv_tls::incoming::Peer;
+use parking_lot::Mutex;
 use tonic::{Request, Status};
 
 /// Time limit for listing the keyspaces.
@@ -83,8 +83,7 @@ impl DataAccess {
     }
 
     async fn name(&self, client: &MetaClient, id: u64) -> Result<String, Status> {
-        let (term, names) =
-            (client.highest_term(), || self.names.lock().unwrap_or_else(PoisonError::into_inner));
+        let (term, names) = (client.highest_term(), || self.names.lock());
         let known = || Some(names()).filter(|names| names.term == term)?.by_id.get(&id).cloned();
         if let Some(name) = known() {
             return Ok(name);

@@ -35,7 +35,7 @@ pub trait Backend: RegionServer {
         range: Option<&KeyRange>,
     ) -> Result<ScannedPage, Status>;
 
-    /// Catches a candidate of `epoch` up with its leader, unless that was done within `age`.
+    /// Catches a candidate of `epoch` up with its writer, unless that was done within `age`.
     async fn refresh(&self, region: RegionId, epoch: Epoch, age: Duration) -> Result<(), Status>;
 
     /// Returns how often this process has loaded a region from the beginning.

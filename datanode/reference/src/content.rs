@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use datanode::{KeyRange, RegionPart};
-use metasrv_core::guard::{self, Rule};
+use metasrv_core::guard::Rule;
 
 use super::record::{Put, TakeOverHeader};
 
@@ -89,7 +89,7 @@ impl RegionContent {
         };
         self.taken
             .iter()
-            .any(|mark| mark.from == part.from && (is_same(mark) || !guard::enabled(Rule::MarkNamesEpoch)))
+            .any(|mark| mark.from == part.from && (is_same(mark) || !Rule::MarkNamesEpoch.is_enabled()))
     }
 
     /// Sets the key range that the region owns. A changed range costs one pass over all pairs, to recompute

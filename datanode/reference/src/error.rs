@@ -34,7 +34,7 @@ pub enum KeyValueError {
          writes resume automatically"
     )]
     Full(String),
-    /// The region has had a leader before, and some of its data is missing or damaged.
+    /// The region has had a writer before, and some of its data is missing or damaged.
     #[error(
         "files of region {region} are missing or damaged: {why}. Restore {folder} from a backup, and the \
          region reopens automatically. To continue without the lost data, see docs/runbook.md#give-up-data"

@@ -18,7 +18,6 @@ use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{DatanodeStatusRequest, DatanodeStatusResponse};
 use metasrv_settings::{address, value};
 use metasrv_tls::{DeferredClose, Dialer};
-use tonic::Code;
 use tonic::transport::Endpoint;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -72,10 +71,7 @@ pub async fn probe(options: &HealthOptions) -> Result<String, String> {
         }
         match KeyValueClient::new(channel).status(DatanodeStatusRequest {}).await {
             Ok(status) => Ok((health, status.into_inner())),
-            // Datanodes of the first release do not implement `Status`.
-            Err(status) if !options.verbose && (!options.ready || status.code() == Code::Unimplemented) => {
-                Ok((health, DatanodeStatusResponse::default()))
-            }
+            Err(_) if !options.verbose && !options.ready => Ok((health, DatanodeStatusResponse::default())),
             Err(status) => Err(format!("the status request failed: {}", status.message())),
         }
     };

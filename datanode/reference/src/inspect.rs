@@ -6,7 +6,7 @@
 //! is not in the chain), and the put positions `first` and `last`.
 //!
 //! The command fails if a put does not match its segment's epoch and node, if positions are missing or
-//! duplicated, if the epochs in the chain do not increase, or if the segment of the region's latest leader is
+//! duplicated, if the epochs in the chain do not increase, or if the segment of the region's latest writer is
 //! missing.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -50,7 +50,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
-use datanode::{DataDirectory, HeartbeatTask, HeartbeatTaskOptions, Incarnation, TaskEnd, wall_clock_ms};
+use datanode::client::wall_clock_ms;
+use datanode::{DataDirectory, HeartbeatTask, HeartbeatTaskOptions, Incarnation, TaskEnd};
 use metasrv_client::MetaClient;
 use metasrv_proto::admin::key_value_server::KeyValueServer;
 use metasrv_proto::admin::key_value_stream_server::KeyValueStreamServer;
@@ -415,6 +416,7 @@ async fn run(
                 Err(CommandFailure { code: EXIT_SUPERSEDED, why })
             }
             TaskEnd::Failed(why) => Err(why.into()),
+            end => Err(format!("the heartbeats have ended: {end:?}").into()),
         },
         why = regions.replaced() => {
             // The notice keeps the leader from blaming the exit on a region.

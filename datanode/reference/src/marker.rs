@@ -1,4 +1,4 @@
-//! The marker file `SHARED/led/REGION`, which stores the epoch of a region's latest leader outside the
+//! The marker file `SHARED/led/REGION`, which stores the epoch of a region's latest writer outside the
 //! region's folder.
 //!
 //! A marker distinguishes a new region from one whose files are missing. It is written after its epoch's
@@ -22,7 +22,7 @@ pub const FOLDER: &str = "led";
 /// Number of digits in a marker. A newline follows them.
 const DIGITS: usize = 20;
 
-/// Access to the file that stores the epoch of a region's latest leader.
+/// Access to the file that stores the epoch of a region's latest writer.
 #[derive(Clone, Debug)]
 pub struct EpochMarker {
     folder: PathBuf,
@@ -36,7 +36,7 @@ impl EpochMarker {
         EpochMarker { path: folder.join(region.to_string()), folder }
     }
 
-    /// Returns the epoch of the region's latest leader, 0 if the marker is damaged, or `None` if there is no
+    /// Returns the epoch of the region's latest writer, 0 if the marker is damaged, or `None` if there is no
     /// marker.
     ///
     /// # Errors
@@ -45,7 +45,7 @@ impl EpochMarker {
         before("read the marker", &self.path)?;
         let mut text = String::new();
         match open_readable(&self.path).and_then(|file| file.take(64).read_to_string(&mut text)) {
-            // A torn marker still proves that the region has had a leader.
+            // A torn marker still proves that the region has had a writer.
             Ok(_) => Ok(Some(Epoch(text.trim().parse().unwrap_or(0)))),
             Err(error) if error.kind() == ErrorKind::InvalidData => Ok(Some(Epoch(0))),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),

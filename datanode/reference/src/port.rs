@@ -2,12 +2,13 @@
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use metasrv_tls::ServerTls;
 use metasrv_tls::incoming::{ListenerOptions, Unserved, UnservedCallback, incoming};
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -73,7 +74,7 @@ fn unserved_logger() -> UnservedCallback {
         }
         Unserved::Silent => tracing::debug!(peer, why, "closed a connection that sent no request"),
         Unserved::Exhausted => {
-            let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut last = last.lock();
             if last.is_none_or(|last| last.elapsed() >= EXHAUSTION_LOG_INTERVAL) {
                 *last = Some(Instant::now());
                 tracing::error!(

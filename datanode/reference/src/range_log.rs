@@ -1,4 +1,4 @@
-//! `SHARED/ranges/REGION`: the key ranges that a region has had as a leader.
+//! `SHARED/ranges/REGION`: the key ranges that a region has had as a writer.
 //!
 //! Each open with a range appends one line, after its take-over is complete. The file lies outside the
 //! region's folder, so it outlives the loss of that folder. Versions that record no ranges never read it.
@@ -130,7 +130,7 @@ fn starts_like_a_log(bytes: &[u8]) -> bool {
 }
 
 fn encode(epoch: Epoch, range: &KeyRange) -> String {
-    let bound = |bytes: &[u8]| bytes.iter().fold("x".to_owned(), |text, byte| text + &format!("{byte:02x}"));
+    let bound = |bytes: &[u8]| format!("x{}", const_hex::encode(bytes));
     let kind = if range.hashed { "hash" } else { "key" };
     let (keyspace, start, end) = (range.keyspace_id, bound(&range.start), bound(&range.end));
     let text = format!("{VERSION} {epoch} {keyspace} {kind} {start} {end}");
@@ -155,10 +155,7 @@ fn verified(line: &[u8]) -> Option<&str> {
 }
 
 fn decode(text: &str) -> Option<(Epoch, KeyRange)> {
-    let bound = |word: &str| -> Option<Vec<u8>> {
-        let digits = word.strip_prefix('x')?;
-        (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok()).collect()
-    };
+    let bound = |word: &str| const_hex::decode(word.strip_prefix('x')?).ok();
     let words: Vec<&str> = text.split(' ').collect();
     let [VERSION, epoch, keyspace, kind @ ("key" | "hash"), start, end] = words[..] else { return None };
     let (keyspace_id, hashed) = (keyspace.parse().ok()?, kind == "hash");

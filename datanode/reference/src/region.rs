@@ -25,15 +25,16 @@
 use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use datanode::fencing::{Pauses, Point};
 use datanode::{
-    BootTime, Clock as _, Epoch, KeyRange, NotWritable, RegionId, Served, SystemClock, WriteGuard,
+    BootTime, Clock as _, DurableState, Epoch, KeyRange, NotWritable, RegionId, SystemClock, WriteGuard,
 };
-use metasrv_core::guard::{self, Rule, Safeguard};
+use metasrv_core::guard::Rule;
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
 use super::content::{RegionContent, ScannedPage};
 use super::error::{KeyValueError, is_disk_full, storage_error};
@@ -69,7 +70,7 @@ pub struct RegionStore {
     /// Copy of the content's size, so that heartbeats need not wait for the content lock.
     bytes: AtomicU64,
     /// The last state that this store has confirmed as a writer. It has its own lock for the same reason.
-    served: Mutex<Option<Served>>,
+    served: Mutex<Option<DurableState>>,
     /// Number of reads from the beginning of the segments. The stores of a process share this counter.
     loads: Arc<AtomicU64>,
     /// Points at which the fencing contract test can hold a request.
@@ -95,7 +96,7 @@ impl PendingFrame {
 /// The read progress through the region's segments, and the segment that is open for writing.
 #[derive(Default, Debug)]
 struct LogState {
-    /// Epoch and end offset of each segment read so far, oldest first. On a leader, the last entry is its own
+    /// Epoch and end offset of each segment read so far, oldest first. On a writer, the last entry is its own
     /// segment.
     read: Vec<(Epoch, u64)>,
     /// Position of the last put that was read or written.
@@ -153,12 +154,12 @@ impl RegionStore {
     /// # Errors
     /// [`KeyValueError::Fenced`] if a higher epoch is claimed, or another node has claimed this one.
     /// [`KeyValueError::Missing`] if files are lost. [`KeyValueError::Behind`] if they lack the state `served`.
-    pub fn lead_from(&self, epoch: Epoch, served: Option<Served>) -> Result<(), KeyValueError> {
+    pub fn open_as_writer(&self, epoch: Epoch, served: Option<DurableState>) -> Result<(), KeyValueError> {
         self.lead_with(epoch, |log| {
             self.check_present()?;
             if served.is_some() {
                 // Avoids a claim in a storage that is certainly behind.
-                self.check_served(served, Served::new(self.newest_epoch()?, u64::MAX))?;
+                self.check_served(served, DurableState::new(self.newest_epoch()?, u64::MAX))?;
             }
             self.claim(epoch)?;
             self.read_before(log, epoch)?;
@@ -168,14 +169,14 @@ impl RegionStore {
         })
     }
 
-    /// Like [`RegionStore::lead_from`], without a served state.
+    /// Like [`RegionStore::open_as_writer`], without a served state.
     #[cfg(test)]
     pub fn lead(&self, epoch: Epoch) -> Result<(), KeyValueError> {
-        self.lead_from(epoch, None)
+        self.open_as_writer(epoch, None)
     }
 
-    fn check_served(&self, served: Option<Served>, stored: Served) -> Result<(), KeyValueError> {
-        let served = served.filter(|_| Safeguard::OpenChecksServed.is_enabled());
+    fn check_served(&self, served: Option<DurableState>, stored: DurableState) -> Result<(), KeyValueError> {
+        let served = served.filter(|_| Rule::OpenChecksServed.is_enabled());
         let Some(served) = served.filter(|served| served.is_missing_from(stored)) else { return Ok(()) };
         let (region, folder) = (self.region, self.segments.folder().display());
         Err(KeyValueError::Behind(match stored.epoch {
@@ -196,20 +197,20 @@ impl RegionStore {
     }
 
     /// Returns the last state that this store has confirmed as a writer, without blocking.
-    pub fn served(&self) -> Option<Served> {
-        *self.served.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn served(&self) -> Option<DurableState> {
+        *self.served.lock()
     }
 
     fn note_served(&self, epoch: Epoch, position: u64) {
-        *self.served.lock().unwrap_or_else(PoisonError::into_inner) = Some(Served::new(epoch, position));
+        *self.served.lock() = Some(DurableState::new(epoch, position));
     }
 
-    /// Like [`RegionStore::lead_from`], but continues with the surviving data if files are missing. An intact
+    /// Like [`RegionStore::open_as_writer`], but continues with the surviving data if files are missing. An intact
     /// region loses nothing.
     ///
     /// # Errors
-    /// As for [`RegionStore::lead_from`].
-    pub fn lead_accepting_loss(&self, epoch: Epoch) -> Result<(), KeyValueError> {
+    /// As for [`RegionStore::open_as_writer`].
+    pub fn open_accepting_loss(&self, epoch: Epoch) -> Result<(), KeyValueError> {
         self.lead_with(epoch, |log| {
             self.claim(epoch)?;
             log.unsealed = Some(self.read_surviving(self.read_limit(epoch)?)?);
@@ -327,7 +328,7 @@ impl RegionStore {
         let mut log = self.log();
         // A writer's memory is up to date only until another process claims a higher epoch.
         if let Some(epoch) = log.writer.as_ref().map(|writer| writer.epoch)
-            && guard::enabled(Rule::WriterChecksEpoch)
+            && Rule::WriterChecksEpoch.is_enabled()
             && self.newest_epoch()? != epoch
         {
             log.writer = None;
@@ -339,7 +340,7 @@ impl RegionStore {
         Ok((log.position, is_whole))
     }
 
-    /// Stops accepting writes until the next [`RegionStore::lead_from`]. Returns the position of the last put.
+    /// Stops accepting writes until the next [`RegionStore::open_as_writer`]. Returns the position of the last put.
     pub fn stop_writing(&self) -> u64 {
         let mut log = self.log();
         log.writer = None;
@@ -428,7 +429,7 @@ impl RegionStore {
     }
 
     fn update_content(&self, change: impl FnOnce(&mut RegionContent)) {
-        let mut content = self.content.write().unwrap_or_else(PoisonError::into_inner);
+        let mut content = self.content.write();
         change(&mut content);
         self.bytes.store(content.bytes(), Ordering::Relaxed);
     }
@@ -515,7 +516,7 @@ impl RegionStore {
             Err(error) => format!("cannot check for a newer writer: {error}"),
         };
         tracing::warn!(region = %self.region, %epoch, why, "a put could not be confirmed");
-        // The next leader may not count the put, so forget it and refuse further writes under this epoch.
+        // The next writer may not count the put, so forget it and refuse further writes under this epoch.
         *log = LogState { failed: Some((epoch, why)), ..kept };
         Err(KeyValueError::Unknown)
     }
@@ -552,17 +553,17 @@ impl RegionStore {
     }
 
     fn log(&self) -> MutexGuard<'_, LogState> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+        self.log.lock()
     }
 
     fn content(&self) -> RwLockReadGuard<'_, RegionContent> {
-        self.content.read().unwrap_or_else(PoisonError::into_inner)
+        self.content.read()
     }
 }
 
 /// Returns the state at the end of the segments that were read.
-fn state_of(read: &[(Epoch, u64)], position: u64) -> Served {
-    Served::new(read.last().map_or(Epoch(0), |(epoch, _)| *epoch), position)
+fn state_of(read: &[(Epoch, u64)], position: u64) -> DurableState {
+    DurableState::new(read.last().map_or(Epoch(0), |(epoch, _)| *epoch), position)
 }
 
 fn check_epoch(offered: Epoch, stored: Epoch) -> Result<(), KeyValueError> {

@@ -2,18 +2,19 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use datanode::{
-    Abilities, BootTime, Catalog, Clock as _, Epoch, FitCheck, FollowOutcome, Following, Halves, KeyRange,
-    NotWritable, OpenAs, OpenOptions, OpenRequest, Position, Progress, RegionError, RegionId, RegionRole,
-    RegionServer, RegionSizes, RegionStat, Served, Storage, StorageCheck, SystemClock, TakeOverCheck,
+    Abilities, BootTime, Catalog, Clock as _, DurableState, Epoch, FitCheck, FollowOutcome, Following,
+    Halves, KeyRange, NotWritable, OpenOptions, OpenRequest, Position, Progress, RegionError, RegionId,
+    RegionRole, RegionServer, RegionSizes, RegionStat, Storage, StorageCheck, SystemClock, TakeOverCheck,
     TakeOverProposal, WriteGuard,
 };
 use metasrv_core::catalog::UNBOUND;
 use metasrv_core::recovery::adopts;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Mutex as AsyncMutex, OwnedSemaphorePermit, Semaphore};
 
 use super::error::{KeyValueError, storage_error};
@@ -89,8 +90,6 @@ struct RegionStores {
     is_ours: OnceLock<()>,
     owner: Owner,
     in_use: Mutex<HashMap<RegionId, Weak<RegionStore>>>,
-    /// Regions whose data loss an operator has accepted, with the epoch that may open the surviving data.
-    accepted: Mutex<HashMap<RegionId, Epoch>>,
     loads: Arc<AtomicU64>,
 }
 
@@ -110,7 +109,6 @@ impl Regions {
             is_ours: OnceLock::new(),
             owner,
             in_use: Mutex::default(),
-            accepted: Mutex::default(),
             loads: Arc::default(),
         });
         let intervals = intervals.map(Arc::new);
@@ -144,7 +142,7 @@ impl Regions {
 
     /// Fails if writing `region` would take a file descriptor that the open regions need.
     fn check_room(&self, region: RegionId) -> Result<(), RegionError> {
-        let (open, limit) = (self.open.read().unwrap_or_else(PoisonError::into_inner), self.max_writers);
+        let (open, limit) = (self.open.read(), self.max_writers);
         let others =
             open.iter().filter(|(id, other)| **id != region && !other.is_copy.load(Ordering::Relaxed));
         if open.len() < limit || others.count() < limit {
@@ -224,11 +222,11 @@ impl Regions {
         Ok(read(&region.store))
     }
 
-    /// Reads the leader's new writes into a candidate region, unless the last refresh under `epoch` was within
+    /// Reads the writer's new writes into a candidate region, unless the last refresh under `epoch` was within
     /// `age`.
     ///
     /// # Errors
-    /// The region is not open, its files cannot be read, or its leader is changing.
+    /// The region is not open, its files cannot be read, or its writer is changing.
     pub async fn refresh(&self, region: RegionId, epoch: Epoch, age: Duration) -> Result<(), KeyValueError> {
         let region = self.region(region)?;
         let mut followed_at = region.followed_at.lock().await;
@@ -244,7 +242,7 @@ impl Regions {
     }
 
     fn region(&self, region: RegionId) -> Result<Arc<Region>, KeyValueError> {
-        let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
+        let open = self.open.read();
         open.get(&region).cloned().ok_or(KeyValueError::NotWritable(NotWritable::NotOpen(region)))
     }
 
@@ -265,22 +263,26 @@ impl Regions {
         run_blocking(&self.io_permits, work).await
     }
 
-    /// Opens the region, or reopens it under a higher epoch. The work takes a permit from `threads`.
+    /// Opens the region, or reopens it under a higher epoch, by running `open` on its store. That takes a permit from `threads`.
     async fn open_on(
         &self,
         threads: &Arc<Semaphore>,
         region: RegionId,
-        options: OpenOptions,
-        served: Option<Served>,
+        is_copy: bool,
+        open: impl FnOnce(&RegionStores, &RegionStore) -> Result<(), KeyValueError> + Send + 'static,
     ) -> Result<(), RegionError> {
-        let (files, is_copy) = (Arc::clone(&self.files), options.kind == OpenAs::Candidate);
+        let files = Arc::clone(&self.files);
         // A batch of opens waits here, so that each is checked against those that have finished.
         let permit = acquire(threads).await.map_err(to_region_error)?;
         if !is_copy {
             self.check_room(region)?;
         }
-        let store =
-            run_with(permit, move || files.open(region, options, served)).await.map_err(to_region_error)?;
+        let open = move || {
+            files.storage.verify_identity().map_err(storage_error)?;
+            let store = files.store(region);
+            open(&files, &store).map(|()| store)
+        };
+        let store = run_with(permit, open).await.map_err(to_region_error)?;
         let create = || Region {
             store,
             write_lock: Arc::default(),
@@ -289,7 +291,7 @@ impl Regions {
             reads: AtomicI64::new(0),
             writes: AtomicI64::new(0),
         };
-        let mut open = self.open.write().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.write();
         open.entry(region).or_insert_with(|| Arc::new(create())).is_copy.store(is_copy, Ordering::Relaxed);
         Ok(())
     }
@@ -320,29 +322,6 @@ async fn run_with<T: Send + 'static>(
 }
 
 impl RegionStores {
-    /// Opens the region's store as a leader or a candidate, according to `options`.
-    fn open(
-        &self,
-        region: RegionId,
-        options: OpenOptions,
-        served: Option<Served>,
-    ) -> Result<Arc<RegionStore>, KeyValueError> {
-        self.storage.verify_identity().map_err(storage_error)?;
-        if options.kind == OpenAs::Leader {
-            self.bind_installation(adopts(options.epoch, served.is_some()))?;
-        }
-        let store = self.store(region);
-        match options.kind {
-            OpenAs::Leader if self.accepted().get(&region) == Some(&options.epoch) => {
-                store.lead_accepting_loss(options.epoch)?;
-                self.accepted().remove(&region);
-            }
-            OpenAs::Leader => store.lead_from(options.epoch, served)?,
-            OpenAs::Candidate => store.open_read_only(options.epoch)?,
-        }
-        Ok(store)
-    }
-
     /// Returns whether the storage has regions, but no record of their installation.
     fn is_unbound(&self) -> Result<bool, KeyValueError> {
         Ok(self.is_ours.get().is_none() && self.storage.is_unbound().map_err(storage_error)?)
@@ -371,12 +350,8 @@ impl RegionStores {
         if self.is_unbound()? { Ok(()) } else { self.bind_installation(false) }
     }
 
-    fn accepted(&self) -> MutexGuard<'_, HashMap<RegionId, Epoch>> {
-        self.accepted.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn store(&self, region: RegionId) -> Arc<RegionStore> {
-        let mut in_use = self.in_use.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut in_use = self.in_use.lock();
         if let Some(store) = in_use.get(&region).and_then(Weak::upgrade) {
             return store;
         }
@@ -394,27 +369,18 @@ fn to_region_error(error: KeyValueError) -> RegionError {
         KeyValueError::Behind(finding) => return RegionError::behind(finding),
         _ => None,
     };
-    RegionError { message: error.to_string(), storage_epoch }
+    RegionError::new(error.to_string()).with_storage_epoch(storage_epoch)
 }
 
 #[async_trait]
 impl RegionServer for Regions {
     async fn open(&self, region: RegionId, options: OpenOptions) -> Result<(), RegionError> {
-        self.open_on(&self.open_permits, region, options, None).await
-    }
-
-    async fn upgrade(&self, region: RegionId, epoch: Epoch) -> Result<(), RegionError> {
-        // The region has no writer during an upgrade, so do not queue behind opens whose files hang.
-        self.open_on(&self.io_permits, region, OpenOptions::leader(epoch), None).await
-    }
-
-    async fn accept_loss(&self, region: RegionId, epoch: Epoch) -> Result<(), RegionError> {
-        self.files.accepted().insert(region, epoch);
-        Ok(())
+        let open = move |_: &_, store: &RegionStore| store.open_read_only(options.epoch);
+        self.open_on(&self.open_permits, region, true, open).await
     }
 
     async fn close(&self, region: RegionId) -> Result<(), RegionError> {
-        let closed = self.open.write().unwrap_or_else(PoisonError::into_inner).remove(&region);
+        let closed = self.open.write().remove(&region);
         if let Some(closed) = closed {
             // The closure owns the region, so that its pairs are freed on a blocking thread.
             self.on_thread(move || Ok(closed.store.stop_writing())).await.map_err(to_region_error)?;
@@ -461,18 +427,20 @@ impl RegionServer for Regions {
         let source = request.take_over.as_ref().map(|part| self.files.store(part.from));
         let only_fences = request.range.is_none() && request.created_at_ms.is_none();
         let recorded = if only_fences { None } else { self.check_fit(request, threads).await?.created_at_ms };
-        if request.loss_accepted {
-            if let Some(source) = source.clone() {
-                let (files, request) = (Arc::clone(&self.files), request.clone());
-                let record = move || {
-                    files.verify()?;
-                    files.store(id).record_older_take_over(&request, &source)
-                };
-                run_blocking(threads, record).await.map_err(to_region_error)?;
-            }
-            self.accept_loss(id, epoch).await?;
+        let (loss_accepted, served) = (request.loss_accepted, request.served);
+        if loss_accepted && let Some(source) = source.clone() {
+            let (files, request) = (Arc::clone(&self.files), request.clone());
+            let record = move || {
+                files.verify()?;
+                files.store(id).record_older_take_over(&request, &source)
+            };
+            run_blocking(threads, record).await.map_err(to_region_error)?;
         }
-        self.open_on(threads, id, OpenOptions::leader(epoch), request.served).await?;
+        let open = move |files: &RegionStores, store: &RegionStore| {
+            files.bind_installation(adopts(epoch, served.is_some()))?;
+            if loss_accepted { store.open_accepting_loss(epoch) } else { store.open_as_writer(epoch, served) }
+        };
+        self.open_on(threads, id, false, open).await?;
         if request.range.is_none() && request.created_at_ms == recorded {
             return Ok(());
         }
@@ -497,7 +465,7 @@ impl RegionServer for Regions {
     }
 
     fn stats(&self) -> Vec<RegionStat> {
-        let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
+        let open = self.open.read();
         open.iter()
             .filter_map(|(id, region)| {
                 // A copy's reads are reset too, or they would count as a burst after its promotion.
@@ -592,8 +560,8 @@ impl Catalog for Regions {
 }
 
 impl Progress for Regions {
-    fn served(&self) -> Vec<(RegionId, Served)> {
-        let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
+    fn served(&self) -> Vec<(RegionId, DurableState)> {
+        let open = self.open.read();
         let led = open.iter().filter(|(_, region)| !region.is_copy.load(Ordering::Relaxed));
         led.filter_map(|(id, region)| Some((*id, region.store.served()?))).collect()
     }

@@ -4,10 +4,11 @@
 //! other writer. The report makes it reopen the region, which reveals the newer epoch.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use datanode::{Epoch, RegionAliveKeeper, RegionId};
+use parking_lot::Mutex;
 
 use super::backend::Backend;
 
@@ -27,7 +28,7 @@ impl ReplacedWriters {
         region: RegionId,
         epoch: Epoch,
     ) {
-        if !self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(region) {
+        if !self.0.lock().insert(region) {
             return;
         }
         let (pending, storage, keeper) = (self.clone(), Arc::clone(storage), Arc::clone(keeper));
@@ -43,7 +44,7 @@ impl ReplacedWriters {
                     format!("another process has opened the region under epoch {newest}"),
                 );
             }
-            pending.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&region);
+            pending.0.lock().remove(&region);
         });
     }
 }

@@ -12,7 +12,7 @@
 //! that was claimed but never sealed is in no chain: its claimant died before it acknowledged a write.
 //!
 //! A take-over (the copy of a split or merge) is atomic, so a seal never counts an unfinished one. Its writer
-//! can therefore truncate it after a failed write, and so can the next leader after a crash. That truncation
+//! can therefore truncate it after a failed write, and so can the next writer after a crash. That truncation
 //! is the only change that a node makes to another node's segment.
 
 use std::fs::{File, OpenOptions};

@@ -4,9 +4,9 @@
 //! keeps every write guard and uses it after it has expired, ignoring the clock and the storage's epoch.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use datanode::{RegionId, WriteGuard};
+use parking_lot::{Mutex, MutexGuard};
 
 /// The latest write guard of each region, kept past its expiry.
 #[derive(Default)]
@@ -14,7 +14,7 @@ pub struct StaleGuards(Mutex<HashMap<RegionId, WriteGuard>>);
 
 impl StaleGuards {
     fn lock(&self) -> MutexGuard<'_, HashMap<RegionId, WriteGuard>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Stores `guard`, replacing the earlier guard of its region.

@@ -5,7 +5,7 @@
 //! | `storage` | The storage id: 32 random hexadecimal digits, written once by the first datanode. Also identifies the file that it was written to. |
 //! | `installation` | The metasrv installation that owns the regions: 16 hexadecimal digits, written by the first datanode that opens a region. Other installations are refused, because they use the same region ids. |
 //! | `REGION/` | The segments of a region. |
-//! | `led/REGION` | The epoch of the region's latest leader; see `marker.rs`. |
+//! | `led/REGION` | The epoch of the region's latest writer; see `marker.rs`. |
 //! | `ranges/REGION` | The key ranges that the region has had; see `range_log.rs`. |
 //! | `catalog/ENTRY` | An empty file for each entry of the [catalog](datanode::Catalog). |
 //! | `checks/NODE` | The file that a datanode's storage check writes; see `check_file.rs`. |

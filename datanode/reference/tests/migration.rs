@@ -108,7 +108,7 @@ impl Node {
         self.stream.respond(renewal(request, 1)).await;
     }
 
-    /// Renews leases until the datanode reports that it leads a region under `epoch`.
+    /// Renews leases until the datanode reports that it owns a region under `epoch`.
     async fn leads(&mut self, epoch: u64) {
         loop {
             let request = self.stream.request().await;

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use axum::http::Version;
 use axum::http::request::Parts;
 use axum::http::uri::PathAndQuery;
-use datanode::internal::budget::{Budget, Exchange, Limit, Priority, Required, SMALL_BYTES};
 use datanode::internal::{Forwarder, STREAM_WINDOW, head_bytes, overloaded};
 use datanode::shard::Error;
 
+use crate::budget::{Budget, Exchange, Limit, Priority, Required, SMALL_BYTES};
 use crate::descriptors::Descriptors;
 use crate::key::Key;
 use crate::slots::{Group, Groups, Slot, Slots};

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody as _};
@@ -12,15 +12,15 @@ use axum::http::uri::{Authority, PathAndQuery, Scheme};
 use axum::http::{Extensions, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use axum::response::Response;
 use datanode::internal::body::MAX_BUFFERED_BYTES;
-use datanode::internal::{Allowance, CallError, Client, HangUp, is_harmless_head, lock};
+use datanode::internal::{Allowance, CallError, Client, HangUp, is_harmless_head};
 use futures_util::StreamExt as _;
 use http_body_util::BodyExt as _;
 use hyper_util::client::legacy::connect::{Connected, capture_connection};
+use parking_lot::Mutex;
 use ring::rand::{SystemRandom, generate};
 use tokio::time::Instant;
 
 use crate::connections::Connections;
-use crate::hooks::hex;
 use crate::liveness::Liveness;
 
 /// Time for which no connection is reused after the application has closed one without a response.
@@ -75,7 +75,7 @@ impl App {
         let token =
             generate::<[u8; 16]>(&SystemRandom::new()).map_err(|_| "the system has no random numbers")?;
         Ok(App {
-            hook_token: hex(&token.expose()),
+            hook_token: const_hex::encode(token.expose()),
             addr,
             is_http2,
             liveness: Arc::default(),
@@ -105,7 +105,7 @@ impl App {
                 request.uri().path_and_query().map_or("", PathAndQuery::as_str),
                 request.headers(),
             ),
-            false => !is_upgrade && lock(&self.distrusted_until).is_none_or(|until| until <= Instant::now()),
+            false => !is_upgrade && self.distrusted_until.lock().is_none_or(|until| until <= Instant::now()),
         };
         let shared = (is_http2 && is_pooled).then(|| self.shared.take());
         let client = match &shared {
@@ -138,7 +138,7 @@ impl App {
                 connection.connection_metadata().iter().for_each(Connected::poison);
             }
             Err(CallError::Broken(_)) if is_whole => {
-                *lock(&self.distrusted_until) = Some(Instant::now() + DISTRUST)
+                *self.distrusted_until.lock() = Some(Instant::now() + DISTRUST)
             }
             _ => {}
         }

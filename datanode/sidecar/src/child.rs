@@ -7,10 +7,10 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use datanode::internal::lock;
+use parking_lot::Mutex;
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Pid, Signal, getpid, kill_process, kill_process_group, set_child_subreaper};
 use tokio::io::AsyncReadExt as _;
@@ -79,7 +79,7 @@ impl Child {
         variables: &[(&str, String)],
         on_start: impl Fn(i32) + Send + 'static,
     ) -> io::Result<()> {
-        let mut command = lock(&self.command);
+        let mut command = self.command.lock();
         let command = command.as_mut().ok_or(io::ErrorKind::Interrupted)?;
         let (socket, theirs) = UnixStream::pair()?;
         socket.set_nonblocking(true)?;
@@ -207,7 +207,7 @@ impl Child {
         if life.is_replaced || (life.watchdog.is_some() && (life.status.is_none() || life.is_terminating)) {
             self.kill_reason.get_or_init(|| why);
         }
-        lock(&self.command).take();
+        self.command.lock().take();
         self.life.send_modify(|life| life.is_replaced = false);
         self.begin_kill();
     }
@@ -243,13 +243,13 @@ impl Child {
 
     /// Like [`Child::end_run`], and prevents any start. An application that has not started counts as successful.
     pub async fn kill_all(&self) -> Option<ExitStatus> {
-        lock(&self.command).take();
+        self.command.lock().take();
         self.end_run().await
     }
 
     /// Stops the application within `limit`, so that it can start again. Returns whether no process is left.
     pub async fn make_way(&self, limit: Duration) -> bool {
-        let may_start = lock(&self.command).is_some();
+        let may_start = self.command.lock().is_some();
         self.life.send_modify(|life| life.is_replaced = may_start && life.status.is_none());
         self.terminate(limit).await;
         self.end_run().await.is_some() && self.life().is_replaced

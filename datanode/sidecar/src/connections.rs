@@ -1,11 +1,12 @@
 //! [`Connections`]: spreads calls over as many HTTP/2 connections as the application's limit of streams requires.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
 
 use axum::response::Response;
-use datanode::internal::{Allowance, Client, StreamLimit, lock};
+use datanode::internal::{Allowance, Client, StreamLimit};
+use parking_lot::Mutex;
 
 /// The limit until the application has stated its own. RFC 9113 recommends at least this one.
 const USUAL_LIMIT: u32 = 100;
@@ -25,7 +26,7 @@ impl Connections {
 
     /// Returns a client with room for one more call. Keep it until the call has ended.
     pub fn take(&self) -> Arc<Client> {
-        let (mut clients, limit) = (lock(&self.clients), self.limit.load(Ordering::Relaxed) as usize);
+        let (mut clients, limit) = (self.clients.lock(), self.limit.load(Ordering::Relaxed) as usize);
         clients.iter().find(|client| Arc::strong_count(client) <= limit).cloned().unwrap_or_else(|| {
             Arc::clone(clients.push_mut(Arc::new(Client::for_app(self.addr, true, self.allowance))))
         })

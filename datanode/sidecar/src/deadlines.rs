@@ -5,10 +5,10 @@ use std::io::{self, IsTerminal as _};
 use std::net::Shutdown;
 use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use datanode::BootTime;
-use datanode::internal::lock;
+use parking_lot::Mutex;
 
 use crate::watchdog::send_deadline;
 
@@ -36,14 +36,14 @@ pub(crate) struct Deadline(Deadlines, u64);
 impl Deadlines {
     /// Adds a deadline that is not set yet.
     pub fn add(&self) -> Deadline {
-        let state = &mut *lock(&self.0);
+        let state = &mut *self.0.lock();
         state.next_number += 1;
         Deadline(self.clone(), state.next_number)
     }
 
     /// Lets a new watchdog start the application. A terminal must not stop it, so that is not its input.
     pub fn connect(&self, socket: UnixStream) -> io::Result<()> {
-        let (state, input) = (&mut *lock(&self.0), io::stdin());
+        let (state, input) = (&mut *self.0.lock(), io::stdin());
         send_deadline(&socket, state.earliest(), (!input.is_terminal()).then(|| input.as_fd()).as_slice())?;
         state.watchdog = Some((socket, state.earliest()));
         Ok(())
@@ -51,14 +51,14 @@ impl Deadlines {
 
     /// Makes the watchdog kill the application now.
     pub fn disconnect(&self) {
-        if let Some((socket, _)) = lock(&self.0).watchdog.take() {
+        if let Some((socket, _)) = self.0.lock().watchdog.take() {
             // An error only means that the watchdog has exited.
             let _ = socket.shutdown(Shutdown::Write);
         }
     }
 
     fn change(&self, change: impl FnOnce(&mut HashMap<u64, BootTime>)) {
-        let state = &mut *lock(&self.0);
+        let state = &mut *self.0.lock();
         change(&mut state.by_number);
         let earliest = state.earliest();
         // The socket is full only while the watchdog is paused. The next change then sends the deadline again.

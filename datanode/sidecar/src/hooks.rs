@@ -51,16 +51,9 @@ impl fmt::Display for Hook {
     }
 }
 
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
-    let mut text = String::with_capacity(2 * bytes.len());
-    text.extend(digits.filter_map(|digit| char::from_digit(digit.into(), 16)));
-    text
-}
-
 /// Returns the request body that all hooks of a region's epoch get.
 pub(crate) fn request(region: RegionId, epoch: Epoch, range: &KeyRange) -> Bytes {
-    let (start, end) = (hex(&range.start), hex(&range.end));
+    let (start, end) = (const_hex::encode(&range.start), const_hex::encode(&range.end));
     json!({ "region": region.0, "epoch": epoch.0, "start": start, "end": end, "hashed": range.hashed })
         .to_string()
         .into()

@@ -9,8 +9,6 @@ use datanode::RequestKind;
 use datanode::internal::Sampling;
 use ring::digest::{SHA256, digest};
 
-use crate::hooks::hex;
-
 /// Headers that a sidecar changes or removes, so that the key's owner would find another key.
 const UNSTABLE: [&str; 13] = [
     "connection",
@@ -49,7 +47,7 @@ impl Key {
 }
 
 fn sha256(bytes: &[u8]) -> String {
-    hex(digest(&SHA256, bytes).as_ref())
+    const_hex::encode(digest(&SHA256, bytes).as_ref())
 }
 
 /// The part of a request that has its key, as given to `--key`.

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use datanode::{ClientError, RegionAliveKeeper};
-use metasrv_core::guard::Safeguard;
+use metasrv_core::guard::Rule;
 use metasrv_core::keyspace::MAX_SIDECAR_REGIONS;
 use metasrv_core::recovery::RESTORE_TERM_MARGIN;
 use metasrv_proto::admin::{CreateKeyspaceRequest, ListKeyspacesResponse};
@@ -40,10 +40,10 @@ impl State {
     /// Returns the state after the keyspace was found missing.
     fn missing_in(self, (installation, term): Era) -> State {
         match self {
-            _ if !Safeguard::LostKeyspaceReturns.is_enabled() && self != State::Wanted => {
+            _ if !Rule::LostKeyspaceReturns.is_enabled() && self != State::Wanted => {
                 State::Dropped(installation)
             }
-            _ if !Safeguard::DroppedKeyspaceStays.is_enabled() => State::Wanted,
+            _ if !Rule::DroppedKeyspaceStays.is_enabled() => State::Wanted,
             // The margin is added to the term of a snapshot, which may be older than the one that was seen.
             State::Seen((same, before))
                 if same == installation && term.saturating_sub(before) < RESTORE_TERM_MARGIN / 2 =>

@@ -13,6 +13,7 @@
 mod address;
 mod admission;
 mod app;
+mod budget;
 mod child;
 mod connections;
 mod deadlines;

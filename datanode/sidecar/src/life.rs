@@ -7,7 +7,6 @@ use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 use std::time::Duration;
 
-use datanode::internal::budget::Room;
 use datanode::internal::{
     Callers, FINAL_CERTIFY_TIMEOUT, Forwarder, Relay, StopSignals, describe_sidecar, exit_certificate,
     index_ranges, serve_port, shutdown_with,
@@ -25,6 +24,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::admission::Admission;
 use crate::app::App;
+use crate::budget::Room;
 use crate::child::Child;
 use crate::descriptors::Descriptors;
 use crate::hooks::Hook;
@@ -198,7 +198,7 @@ impl Sidecar {
             let callers = if port == Port::Public { Callers::Public } else { Callers::Sidecars };
             let proxy = Arc::clone(&proxy);
             let respond = move |request| Arc::clone(&proxy).respond(request, port);
-            tokio::spawn(serve_port(listener, callers, Some(Arc::clone(&room)), respond))
+            tokio::spawn(serve_port(listener, callers, Some(room.clone()), respond))
         };
         open(Listener::plain(own), Port::App);
         let advertised = advertised.with_keyspace(config.client.config().cluster_id, &config.keyspace);
@@ -255,7 +255,7 @@ impl Sidecar {
                 Exit { code: EXIT_SUPERSEDED, why }
             }
             TaskEnd::Failed(why) => why.into(),
-            TaskEnd::Stopped => "the heartbeats have stopped".to_owned().into(),
+            _ => "the heartbeats have stopped".to_owned().into(),
         }
     }
 
@@ -409,7 +409,7 @@ impl Sidecar {
             };
             // Before the first heartbeat, no region waits for the report.
             let limit = if self.has_started.get() { FINAL_CERTIFY_TIMEOUT } else { START_REPORT_TIMEOUT };
-            if let Err(error) = config.client.report_crash(&report, limit).await
+            if let Err(error) = config.client.certify_crash(&report, limit).await
                 && self.has_started.get()
             {
                 tracing::warn!(%error, "could not report the exit to metasrv; any regions fail over when their leases expire");

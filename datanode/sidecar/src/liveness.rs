@@ -2,18 +2,19 @@
 
 use std::collections::HashMap;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::body::Bytes;
 use axum::http::uri::PathAndQuery;
-use datanode::internal::budget::{Account, Limit, STALL};
-use datanode::internal::{CallError, lock};
+use datanode::internal::CallError;
 use futures_util::StreamExt as _;
 use futures_util::future::{Fuse, FusedFuture as _, FutureExt as _};
+use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at};
 
+use crate::budget::{Account, Limit, STALL};
 use crate::regions::Host;
 use crate::{Config, Rule};
 
@@ -81,7 +82,7 @@ pub(crate) struct Watch(Arc<Liveness>, usize);
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        lock(&self.0.clients).remove(&self.1);
+        self.0.clients.lock().remove(&self.1);
     }
 }
 
@@ -122,13 +123,14 @@ impl Liveness {
 
     pub fn watch(self: &Arc<Self>, client: &Arc<Account>) -> Watch {
         let number = self.watches.fetch_add(1, Ordering::Relaxed);
-        lock(&self.clients).insert(number, Arc::clone(client));
+        self.clients.lock().insert(number, Arc::clone(client));
         Watch(Arc::clone(self), number)
     }
 
     /// Returns the clients that have let their exchange with the application wait for at least this time.
     fn waiting_clients(&self, time: Duration) -> Vec<Arc<Account>> {
-        lock(&self.clients)
+        self.clients
+            .lock()
             .values()
             .filter(|it| it.waits_for().is_some_and(|it| it >= time))
             .cloned()

@@ -10,11 +10,9 @@ use axum::body::{Body, HttpBody as _};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Version};
 use axum::response::Response;
 use datanode::internal::body::{MAX_BUFFERED_BYTES, Pipe, Reading, Source};
-use datanode::internal::budget::SMALL_BYTES;
 use datanode::internal::stream::{self, Asked, Direction, Ending, Gate, Upgrade};
 use datanode::internal::{
-    ADMIT_WAIT, CallError, Operation, admit, check_head, find_region, headers, is_stopped, lock,
-    record_outcome,
+    ADMIT_WAIT, CallError, Operation, admit, check_head, find_region, headers, is_stopped, record_outcome,
 };
 use datanode::shard::{Error, Result};
 use datanode::{RegionAliveKeeper, RegionId, RegionLeaseHandle, RequestKind, WriteGuard};
@@ -23,8 +21,9 @@ use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::app::Sent;
+use crate::budget::BufferCharge;
+use crate::budget::SMALL_BYTES;
 use crate::head::{has_unknown_coding, remove_reserved};
-use crate::hooks::hex;
 use crate::key::Key;
 use crate::liveness::Busy;
 use crate::proxy::{Admitted, Buffered, Proxy};
@@ -144,7 +143,7 @@ impl Proxy {
         let upgrade = Upgrade::take(&mut outgoing);
         headers::prepare_request(&mut outgoing, &self.relay.gateway, upgrade.is_some());
         if let Some((key, Owned { call: Call { region, .. }, .. })) = &owned {
-            let place = HeaderValue::try_from(hex(&region.range.place(key.text.as_bytes())));
+            let place = HeaderValue::try_from(const_hex::encode(region.range.place(key.text.as_bytes())));
             let place = place.map_err(|error| Error::Retry(error.to_string()))?;
             outgoing.headers_mut().extend([
                 (REGION, region.id.0.into()),
@@ -250,7 +249,7 @@ impl Proxy {
             length.map_or_else(|| stream::is_events(response.headers()), |it| it > MAX_BUFFERED_BYTES as u64);
         let (parts, body) = response.into_parts();
         let mut source = Source::new(body, version);
-        source.charge_to(request.claimant.exchange.charge());
+        source.charge_to(BufferCharge::new(&request.claimant.exchange, false));
         match region.filter(|_| parts.status.is_success() && stream::is_grpc(&parts.headers)) {
             Some(region) => source.on_trailers(self.judge_call(region, kind_of(request))),
             None => source.on_trailers(remove_reserved),
@@ -301,11 +300,11 @@ impl Proxy {
             return;
         }
         let until = Instant::now() + host.lease().min(host.config.call_timeout);
-        if lock(&call.region.cancelled_until).replace(until).is_some() {
+        if call.region.cancelled_until.lock().replace(until).is_some() {
             return;
         }
         tokio::spawn(async move {
-            let next = || lock(&call.region.cancelled_until).filter(|until| Instant::now() < *until);
+            let next = || call.region.cancelled_until.lock().filter(|until| Instant::now() < *until);
             let wait = pin!(async {
                 while let Some(until) = next() {
                     sleep_until(until).await;
@@ -313,7 +312,7 @@ impl Proxy {
             });
             // The wait also ends with the guard.
             let _ = host.supervise(wait, Some(&mut guard), Duration::ZERO, Duration::MAX).await;
-            *lock(&call.region.cancelled_until) = None;
+            *call.region.cancelled_until.lock() = None;
         });
     }
 

@@ -1,8 +1,8 @@
 //! [`Proxy`]: admits each client's request, finds its key, and sends it to the key's owner or to the local application.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -14,18 +14,19 @@ use axum::http::{HeaderName, HeaderValue, StatusCode, Version};
 use axum::response::Response;
 use datanode::Route;
 use datanode::internal::body::{MAX_BUFFERED_BYTES, Pipe, Reading, Source};
-use datanode::internal::budget::{Exchange, Flow, Required, SMALL_BYTES};
 use datanode::internal::stream::{self, Direction, Gate, Kept};
-use datanode::internal::{RETRY, Relay, has_outcome, headers, lock};
+use datanode::internal::{RETRY, Relay, has_outcome, headers};
 use datanode::shard::Error;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use crate::address::{append_client, is_from_sidecar};
 use crate::admission::{Admission, Claim, Claimant, EXCHANGE_BYTES, backlog};
+use crate::budget::{BufferCharge, Exchange, Flow, Required, SMALL_BYTES};
 use crate::head::{check_request, normalize, remove_forged, remove_forged_trailers};
 use crate::key::Key;
 use crate::refusal::Refusal;
@@ -93,7 +94,7 @@ impl Admitted {
         let reading = || {
             let backlog =
                 if self.is_backlog_charged { 0 } else { backlog(self.parts.version == Version::HTTP_2) };
-            let flow = Some(Flow::new(&self.claimant.exchange, Direction::ToServer, backlog));
+            let flow = Some(Flow::new(&self.claimant.exchange, Direction::ToServer, backlog) as _);
             Reading { gate: gate().map(|gate| (gate, Direction::ToServer)), flow, ..Reading::default() }
         };
         let body = self.upload.body(reading).ok_or_else(too_large)?;
@@ -324,9 +325,9 @@ impl Proxy {
             // A stream of unknown length may be quiet, and is charged only while it waits.
             let charge = charge.filter(|_| length.is_some());
             backlog = if charge.is_some() || is_small { 0 } else { backlog };
-            (slot.or_else(|| Some(Arc::clone(&lock(&request.slot)))), charge)
+            (slot.or_else(|| Some(Arc::clone(&request.slot.lock()))), charge)
         };
-        let flow = Some(Flow::new(&request.claimant.exchange, Direction::ToClient, backlog));
+        let flow = Some(Flow::new(&request.claimant.exchange, Direction::ToClient, backlog) as _);
         let reading = Reading { flow, kept: Some(Box::new((slot, charge))), ..Reading::default() };
         Ok(response.map(|body| Source::new(body, Version::HTTP_11).share().read_once(reading)))
     }
@@ -354,10 +355,7 @@ impl Proxy {
         let reads_ahead = !self.host.app.is_http2 && (!is_forwarded || body.size_hint().exact().is_some());
         // The port has already applied the rules of HTTP/2.
         let mut source = Source::new(body, Version::HTTP_11);
-        source.charge_to(claimant.exchange.charge());
-        if !claimant.is_newcomer && !is_forwarded {
-            source.keep_repeatable();
-        }
+        source.charge_to(BufferCharge::new(&claimant.exchange, !claimant.is_newcomer && !is_forwarded));
         if config.has(Rule::HeadersAreRemoved) {
             source.on_trailers(remove_forged_trailers);
         }
@@ -370,7 +368,7 @@ impl Proxy {
         if request.upload.kept_bytes().is_none_or(|bytes| bytes <= QUIET_BYTES)
             && let Some(slot) = self.admission.spare_stream_slot(request.claim())
         {
-            *lock(&request.slot) = slot;
+            *request.slot.lock() = slot;
         }
         std::future::pending().await
     }

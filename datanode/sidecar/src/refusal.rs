@@ -1,6 +1,6 @@
 //! [`Refusal`]: a response that comes from the sidecar instead of the application.
 
-use std::sync::Mutex;
+use parking_lot::Mutex;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -8,7 +8,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use datanode::internal::stream::grpc_status;
-use datanode::internal::{RETRY, from_status, has_outcome, is_overloaded, lock};
+use datanode::internal::{RETRY, from_status, has_outcome, is_overloaded};
 use datanode::shard::Error;
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -38,7 +38,7 @@ impl Refusal {
             Refusal::Failed(status) if !is_overloaded(&status) => status,
             other => return other,
         };
-        let logged_at = &mut *lock(logged_at);
+        let logged_at = &mut *logged_at.lock();
         if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             *logged_at = Some(Instant::now());
             tracing::warn!("a request on the public port has failed: {}", status.message());

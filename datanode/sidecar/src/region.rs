@@ -1,12 +1,12 @@
 //! [`Region`]: the calls and streams of a region that the application has opened under one epoch.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use axum::body::Bytes;
-use datanode::internal::lock;
 use datanode::{Epoch, KeyRange, RegionId, RegionLeaseHandle, RegionRole, WriteGuard};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, OnceCell, watch};
 use tokio::time::Instant;
 
@@ -84,14 +84,14 @@ impl Region {
 
     /// Begins a call under `guard`. Returns `None` if the region is being closed.
     pub fn enter(self: &Arc<Self>, guard: Option<&WriteGuard>, depth: usize) -> Option<Call> {
-        let call = (!*self.is_closed.borrow()).then(|| self.count_call(&mut lock(&self.activity), depth))?;
+        let call = (!*self.is_closed.borrow()).then(|| self.count_call(&mut self.activity.lock(), depth))?;
         guard.into_iter().for_each(|guard| self.share(guard));
         Some(call)
     }
 
     /// Begins a nested call under the guard of a less deeply nested one, which may be waiting for it. A move waits for both.
     pub fn enter_nested(self: &Arc<Self>, depth: usize) -> Option<(Call, WriteGuard)> {
-        let mut activity = lock(&self.activity);
+        let mut activity = self.activity.lock();
         let has_parent = activity.calls.iter().take(depth).any(|calls| *calls > 0);
         let guard = activity.guard.clone().filter(|guard| has_parent && guard.check().is_ok())?;
         Some((self.count_call(&mut activity, depth), guard))
@@ -105,7 +105,7 @@ impl Region {
 
     /// Records a call's new guard, for nested calls.
     pub fn share(&self, guard: &WriteGuard) {
-        let mut activity = lock(&self.activity);
+        let mut activity = self.activity.lock();
         let is_later = activity.guard.as_ref().is_none_or(|shared| shared.until() != guard.until());
         if is_later && guard.epoch() == self.epoch && activity.calls() > 0 {
             activity.guard = Some(guard.clone());
@@ -113,13 +113,13 @@ impl Region {
     }
 
     fn is_writable(&self, lease: &RegionLeaseHandle) -> bool {
-        lease.role() == RegionRole::Leader && lease.epoch() == self.epoch && !*self.is_closed.borrow()
+        lease.role() == RegionRole::Writer && lease.epoch() == self.epoch && !*self.is_closed.borrow()
     }
 
     /// Returns whether no other epoch can have begun: the region is writable, or a move waits for one of its calls.
     pub fn is_served(&self, lease: &RegionLeaseHandle) -> bool {
         self.is_writable(lease)
-            || lock(&self.activity).guard.as_ref().is_some_and(|guard| guard.check().is_ok())
+            || self.activity.lock().guard.as_ref().is_some_and(|guard| guard.check().is_ok())
     }
 
     /// Wakes those who wait in [`Region::stopped`].
@@ -138,20 +138,20 @@ impl Region {
 
     pub fn begin_stream(self: &Arc<Self>, key: &Key) -> Stream {
         let key = Arc::new(key.clone());
-        *lock(&self.activity).streams.entry(Arc::clone(&key)).or_default() += 1;
+        *self.activity.lock().streams.entry(Arc::clone(&key)).or_default() += 1;
         Stream(Arc::clone(self), key)
     }
 
     /// Returns the keys with open streams, and the number for each.
     pub fn streams(&self) -> Vec<(Arc<Key>, u64)> {
-        lock(&self.activity).streams.iter().map(|(key, count)| (Arc::clone(key), *count)).collect()
+        self.activity.lock().streams.iter().map(|(key, count)| (Arc::clone(key), *count)).collect()
     }
 
     /// Waits until there is no stream, and at most this many calls.
     pub async fn drained(&self, calls: usize) {
         loop {
             let ended = self.ended.notified();
-            if lock(&self.activity).is_drained(calls) {
+            if self.activity.lock().is_drained(calls) {
                 return;
             }
             ended.await;
@@ -171,7 +171,7 @@ impl Activity {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        let mut activity = lock(&self.region.activity);
+        let mut activity = self.region.activity.lock();
         activity.calls.get_mut(self.depth).into_iter().for_each(|calls| *calls -= 1);
         if activity.calls() == 0 {
             activity.guard = None;
@@ -183,7 +183,7 @@ impl Drop for Call {
 impl Drop for Stream {
     fn drop(&mut self) {
         let Stream(region, key) = self;
-        let streams = &mut lock(&region.activity).streams;
+        let streams = &mut region.activity.lock().streams;
         match streams.get_mut(&**key) {
             Some(count) if *count > 1 => *count -= 1,
             _ => drop(streams.remove(&**key)),

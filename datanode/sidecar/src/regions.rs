@@ -5,12 +5,12 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::pin::{Pin, pin};
 use std::process::ExitStatus;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use axum::http::StatusCode;
-use datanode::internal::{CallError, Metrics, Operation, lock, sample};
+use datanode::internal::{CallError, Metrics, Operation, sample};
 use datanode::shard::Error;
 use datanode::{
     Abilities, BootTime, Clock as _, Epoch, HandleControl, HandlerError, HeartbeatResponseHandler, KeyRange,
@@ -18,6 +18,7 @@ use datanode::{
     RegionStat, RequestKind, ResponseContext, Storage, SystemClock, WriteGuard,
 };
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use rustix::process::Signal;
 use tokio::sync::{Notify, RwLock, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -144,20 +145,20 @@ impl Host {
     }
 
     pub fn region(&self, id: RegionId) -> Option<Arc<Region>> {
-        lock(&self.regions).get(&id).cloned()
+        self.regions.lock().get(&id).cloned()
     }
 
     pub fn region_ids(&self) -> Vec<RegionId> {
-        lock(&self.regions).keys().copied().collect()
+        self.regions.lock().keys().copied().collect()
     }
 
     pub fn running_calls(&self) -> Vec<RunningCall> {
-        lock(&self.running).values().copied().collect()
+        self.running.lock().values().copied().collect()
     }
 
     /// Blames a hang on the oldest call, for which the others may only be waiting.
     pub fn blame_oldest_call(&self) {
-        if let Some(call) = lock(&self.running).values_mut().min_by_key(|call| call.began) {
+        if let Some(call) = self.running.lock().values_mut().min_by_key(|call| call.began) {
             call.is_at_fault = true;
         }
     }
@@ -230,7 +231,7 @@ impl Host {
         let later = self.keeper().and_then(|keeper| keeper.write_guard(guard.region()).ok());
         let Some(later) = later.filter(|later| later.epoch() == guard.epoch()) else { return };
         // A hook that does not return must show as a stuck write. A client's request may be a long poll.
-        if lock(&self.running).contains_key(&(guard.region(), guard.epoch())) {
+        if self.running.lock().contains_key(&(guard.region(), guard.epoch())) {
             guard.extend(later);
         } else {
             *guard = later;
@@ -283,11 +284,11 @@ impl Host {
         let (id, key) = (region.id, (region.id, region.epoch));
         let is_first = !region.has_worked.load(Ordering::Relaxed);
         let call = RunningCall { region: id, hook, began: Instant::now(), is_first, is_at_fault: false };
-        lock(&self.running).insert(key, call);
+        self.running.lock().insert(key, call);
         let blame = || {
             // A kill breaks the other calls too.
             let is_at_fault = self.child.kill_reason().is_none();
-            lock(&self.running).entry(key).and_modify(|call| call.is_at_fault |= is_at_fault);
+            self.running.lock().entry(key).and_modify(|call| call.is_at_fault |= is_at_fault);
         };
         let guard = guard.filter(|_| self.config.has(Rule::LateWorkKills));
         // Saving must not look like a hang of a server with one thread.
@@ -319,7 +320,7 @@ impl Host {
         };
         match ended {
             Ok(reply) => {
-                lock(&self.running).remove(&key);
+                self.running.lock().remove(&key);
                 busy.into_iter().for_each(Busy::answered);
                 reply
             }
@@ -340,7 +341,7 @@ impl Host {
         if self.config.runs_while_owner {
             self.check_is_spare().await?;
         }
-        let recall = || lock(&self.memory).recall(&range, epoch);
+        let recall = || self.memory.lock().recall(&range, epoch);
         if recall() == Recall::Outdated {
             drop(turn);
             let alone = self.turn.write().await;
@@ -364,12 +365,12 @@ impl Host {
             it.epoch < request.epoch && (it.id == request.region || overlaps(&it.range, range))
         };
         let earlier: Vec<_> =
-            lock(&self.regions).values().filter(earlier).map(|it| (it.id, it.epoch)).collect();
+            self.regions.lock().values().filter(earlier).map(|it| (it.id, it.epoch)).collect();
         join_all(earlier.iter().map(|(id, _)| self.close_below(*id, request.epoch))).await;
         // metasrv splits and merges only regions that are writable, and on one datanode.
         if let Some(part) = request.take_over.as_ref().filter(|part| part.epoch == request.epoch) {
             let parts = earlier.into_iter().filter(|(id, _)| [request.region, part.from].contains(id));
-            parts.for_each(|region| lock(&self.memory).extend_to(region, request.epoch));
+            parts.for_each(|region| self.memory.lock().extend_to(region, request.epoch));
         }
     }
 
@@ -392,10 +393,10 @@ impl Host {
             }
             region.has_state.fetch_or(opened?, Ordering::Relaxed);
         }
-        if lock(&self.memory).recall(&region.range, region.epoch) != Recall::Nothing {
+        if self.memory.lock().recall(&region.range, region.epoch) != Recall::Nothing {
             self.change_memory(|memory| memory.remove(&region.range));
         }
-        lock(&self.regions).insert(id, Arc::clone(&region));
+        self.regions.lock().insert(id, Arc::clone(&region));
         if self.config.has_work {
             self.update_idle_deadline();
             tokio::spawn(work::run(Arc::clone(self), region));
@@ -416,7 +417,7 @@ impl Host {
 
     /// With `--while-owner`, the application runs once, for one epoch of one region.
     async fn check_is_spare(&self) -> Result<(), RegionError> {
-        if !lock(&self.regions).is_empty() {
+        if !self.regions.lock().is_empty() {
             return Err(RegionError::new(
                 "a sidecar with --while-owner serves one region. Start more sidecars",
             ));
@@ -431,7 +432,7 @@ impl Host {
     fn stop(&self, region: &Region) {
         region.stop();
         if !self.config.has(Rule::OtherStreamsStay) {
-            lock(&self.regions).values().for_each(|region| region.stop());
+            self.regions.lock().values().for_each(|region| region.stop());
         }
     }
 
@@ -442,7 +443,7 @@ impl Host {
 
     /// Counts each open stream as one read for each whole second that has passed.
     fn count_streams(&self) {
-        let mut counted_at = lock(&self.streams_counted_at);
+        let mut counted_at = self.streams_counted_at.lock();
         let seconds = counted_at.elapsed().as_secs();
         *counted_at += Duration::from_secs(seconds);
         let Some(keeper) = self.keeper().filter(|_| seconds > 0) else { return };
@@ -472,7 +473,7 @@ impl Host {
                 if !is_handled && host.config.may_remember() && region.has_state.load(Ordering::Relaxed) {
                     host.change_memory(|memory| memory.record(id, region.epoch, region.range.clone()));
                 }
-                lock(&host.regions).remove(&id);
+                host.regions.lock().remove(&id);
             };
             region.forgotten.get_or_init(forget).await;
         });
@@ -531,7 +532,7 @@ impl RegionServer for Server {
 
     async fn set_role(&self, region: RegionId, epoch: Epoch, role: RegionRole) {
         if let Some(region) =
-            self.host.region(region).filter(|it| it.epoch == epoch && role != RegionRole::Leader)
+            self.host.region(region).filter(|it| it.epoch == epoch && role != RegionRole::Writer)
         {
             self.host.stop(&region);
         }
@@ -560,7 +561,7 @@ impl RegionServer for Server {
             approximate_bytes: 0,
             engine: "sidecar".to_owned(),
         };
-        lock(&self.host.regions).values().map(stat).collect()
+        self.host.regions.lock().values().map(stat).collect()
     }
 
     fn storage(&self) -> Option<Storage> {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use datanode::RegionId;
-use datanode::internal::{describe_sidecar, lock};
+use datanode::internal::describe_sidecar;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
@@ -17,7 +17,7 @@ use crate::regions::Host;
 impl Host {
     /// Changes the record of the application's memory, and reports the result to metasrv.
     pub fn change_memory(&self, change: impl FnOnce(&mut Memory)) {
-        let memory = &mut *lock(&self.memory);
+        let memory = &mut *self.memory.lock();
         change(memory);
         if let Some(keeper) = self.keeper() {
             describe_sidecar(&keeper, self.config.key_rules(), memory.region_ids());

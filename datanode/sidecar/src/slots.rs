@@ -4,11 +4,12 @@
 //! leave some, however many of them there are.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
-use datanode::internal::budget::{Account, Culprit, Limit, Search, ranked};
-use datanode::internal::lock;
+use crate::budget::{Account, Culprit, Limit, Search, ranked};
+
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
@@ -95,7 +96,7 @@ impl Slots {
     }
 
     pub fn used(&self) -> usize {
-        lock(&self.state).used
+        self.state.lock().used
     }
 
     /// Takes a slot if the request's groups have room.
@@ -104,7 +105,7 @@ impl Slots {
         account: &Arc<Account>,
         groups: impl Fn() -> Groups,
     ) -> Result<Slot, Shortage> {
-        let state = &mut *lock(&self.state);
+        let state = &mut *self.state.lock();
         // The first eighth counts for no group, so that light traffic costs no lookups.
         let number = (state.used >= self.total / 8).then_some(state.next_number);
         if let Some(number) = number {
@@ -157,7 +158,7 @@ impl Slots {
     fn end_stalled(&self, Shortage(group): Shortage, last: Culprit) -> bool {
         let is_in_the_way = |(groups, _): &&(Groups, _)| group.is_none() || groups.contains(&group);
         let holders: Vec<_> =
-            lock(&self.state).holders.values().filter(is_in_the_way).map(|(_, it)| Arc::clone(it)).collect();
+            self.state.lock().holders.values().filter(is_in_the_way).map(|(_, it)| Arc::clone(it)).collect();
         // A slot that is about to be free serves this request too.
         if holders.iter().filter(|it| it.is_ending()).count() >= Arc::strong_count(&self.waiting) {
             return true;
@@ -170,7 +171,7 @@ impl Slots {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let mut state = lock(&self.slots.state);
+        let mut state = self.slots.state.lock();
         state.used -= 1;
         let holder = self.number.and_then(|number| state.holders.remove(&number));
         for group in holder.iter().flat_map(|(groups, _)| groups.iter().flatten()) {
@@ -188,11 +189,11 @@ impl Drop for Slot {
 mod tests {
     use axum::http::Version;
     use datanode::internal::body::{Reading, Source};
-    use datanode::internal::budget::{Budget, Flow, STALL};
     use datanode::internal::stream::Direction;
     use futures_util::StreamExt as _;
 
     use super::*;
+    use crate::budget::{Budget, Flow, STALL};
 
     fn groups(key: u64, region: u64, is_newcomer: bool) -> Groups {
         let source = is_newcomer.then_some(Group::Newcomers);
@@ -217,7 +218,7 @@ mod tests {
                 assert!(crowd.len() > total * 2 / 3, "{total} {keys} {is_new}");
                 assert!(slots.try_take(&account, || other).is_ok(), "{total} {keys} {is_new}");
                 drop(crowd);
-                let state = lock(&slots.state);
+                let state = slots.state.lock();
                 assert_eq!((state.used, state.held.len(), state.holders.len()), (0, 0, 0));
             }
         }
@@ -228,7 +229,7 @@ mod tests {
         let (budget, slots) = (Budget::start(1 << 20), Slots::new(Limit::Streams, 1, 1));
         let [stalled, other] = [0; 2].map(|_| Account::for_connection(&budget, true));
         let slot = slots.try_take(&stalled, || groups(1, 1, true)).ok();
-        let flow = Some(Flow::new(&stalled.begin(None), Direction::ToClient, 0));
+        let flow = Some(Flow::new(&stalled.begin(None), Direction::ToClient, 0) as _);
         let body = Source::new("x".into(), Version::HTTP_11)
             .share()
             .read_once(Reading { flow, ..Reading::default() });

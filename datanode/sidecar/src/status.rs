@@ -8,13 +8,13 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
-use datanode::internal::budget::{Budget, Room};
 use datanode::internal::{Callers, serve_port};
 use datanode::shard::http::Listener;
 use futures_util::FutureExt as _;
 use tokio::net::TcpListener;
 use tonic::codegen::Service as _;
 
+use crate::budget::{Budget, Room};
 use crate::proxy::Proxy;
 
 /// The memory for large heads on this port.

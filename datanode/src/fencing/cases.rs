@@ -239,12 +239,12 @@ async fn lower_epoch<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), Ca
     a.open(3).await?;
     b.open(5).await?;
     b.write(5, 1).await?;
-    // The stale opens include A's own earlier epoch, and a late open on the current leader B.
+    // The stale opens include A's own earlier epoch, and a late open on the current writer B.
     for (side, epoch) in [(&a, 3), (&a, 4), (&b, 4)] {
         side.open_is_refused(epoch, 5).await?;
     }
     a.write_is_refused(3, 2, 5).await?;
-    // The refused calls must not have disturbed the leader or stored anything.
+    // The refused calls must not have disturbed the writer or stored anything.
     b.write(5, 3).await?;
     let found = c.open(6).await?;
     has_all(&found, [1, 3], "the open of process C")?;

@@ -111,7 +111,7 @@ pub trait Connection: Send + Sync + 'static {
         Err(Failure::Unsupported("Connection::open_range is not implemented".to_owned()))
     }
 
-    /// Opens the region as a follower of the leader of `epoch`. This process may have led the region before.
+    /// Opens the region as a follower of the writer of `epoch`. This process may have owned the region before.
     ///
     /// Implement this method and the next four if the storage offers [`Following`](crate::Following).
     ///
@@ -145,7 +145,7 @@ pub trait Connection: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Makes a follower the region's leader under `epoch`, and returns all its records. The default calls `open`.
+    /// Makes a follower the region's writer under `epoch`, and returns all its records. The default calls `open`.
     ///
     /// # Errors
     /// As for [`Connection::open`].

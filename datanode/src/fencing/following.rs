@@ -4,7 +4,7 @@ use super::cases::{CaseContext, has_all};
 use super::connection::{Connection, Failure};
 use super::process_handle::{CaseFailure, ProcessHandle, RecordSet, expect};
 
-/// A key that a former leader tries to write after it was fenced.
+/// A key that a former writer tries to write after it was fenced.
 const REFUSED_KEY: u64 = 9;
 
 /// Takes one region through tailing, a compaction, a failover to a third process, a promotion and a demotion.

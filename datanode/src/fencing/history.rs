@@ -4,7 +4,7 @@
 //! read that begins later. A refused record must never appear. The test switches to a new region regularly,
 //! to bound the size of each region.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 
 use futures_util::future::{try_join, try_join_all};
 use tokio::sync::watch;
@@ -68,7 +68,7 @@ struct Round<C> {
 
 impl<C: Connection> Round<C> {
     fn book(&self) -> MutexGuard<'_, RecordHistory> {
-        self.book.lock().unwrap_or_else(PoisonError::into_inner)
+        self.book.lock()
     }
 
     /// Opens the region about `count` times from random processes, sometimes from two at once. Returns the

@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use metasrv_core::id::{Epoch, RegionId};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{sleep, timeout};
 
 use super::{Case, Connection, Failure, Part, Pauses, Point, Process, Record};
@@ -150,7 +151,7 @@ impl Region {
 
 impl Storage {
     fn regions(&self) -> MutexGuard<'_, BTreeMap<RegionId, Region>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn with<T>(&self, region: RegionId, work: impl FnOnce(&mut Region) -> T) -> T {
@@ -191,7 +192,7 @@ impl Memory {
     }
 
     fn with_cache<T>(&self, region: RegionId, work: impl FnOnce(&mut ProcessCache) -> T) -> T {
-        work(self.cache.lock().unwrap_or_else(PoisonError::into_inner).entry(region).or_default())
+        work(self.cache.lock().entry(region).or_default())
     }
 
     /// Fails unless the storage accepts this process's writes under `epoch`.

@@ -1,7 +1,7 @@
 //! Checks of an open that overlaps other work: a slower open under a lower epoch, and many concurrent
 //! writers.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 use std::time::Duration;
 
 use futures_util::future::{try_join, try_join_all};
@@ -84,7 +84,7 @@ async fn open_busy_region<C: Connection>(trial: &mut CaseContext<C>) -> Result<(
     let writers = try_join_all((0..WRITERS).map(|writer| load.write(&a, writer)));
     let (found, _) = try_join(load.open(&b, trial.limit / 6), writers).await?;
     let seen = b.read().await?;
-    let answers = load.answers.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let answers = load.answers.into_inner();
     for (key, answer) in answers {
         match answer {
             Ok(()) => {
@@ -126,7 +126,7 @@ impl Load {
             let began = Instant::now();
             let answer = side.begin_append(1, vec![record(key)]).end().await?;
             let has_failed = answer.is_err();
-            self.answers.lock().unwrap_or_else(PoisonError::into_inner).push((key, answer));
+            self.answers.lock().push((key, answer));
             if has_failed {
                 self.progress.send_modify(|progress| progress.stopped += 1);
                 break;

@@ -5,8 +5,9 @@
 //! comparison.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 /// A point in a request at which the contract test can hold it.
@@ -60,7 +61,7 @@ impl Pauses {
     }
 
     fn try_hold(&self, point: Point) -> Option<oneshot::Receiver<()>> {
-        let mut armed = self.0.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut armed = self.0.as_ref()?.lock();
         armed.retain(|armed| !armed.reached.is_closed());
         let at = armed.iter().position(|armed| armed.point == point)?;
         if let Some(pass) = armed.get_mut(at).map(|armed| &mut armed.pass).filter(|pass| **pass > 0) {
@@ -80,7 +81,7 @@ impl Pauses {
     pub(super) fn hold(&self, point: Point, pass: usize) -> Hold {
         let ((reached, is_reached), (release, released)) = (oneshot::channel(), oneshot::channel());
         if let Some(armed) = &self.0 {
-            let mut armed = armed.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut armed = armed.lock();
             armed.push(PendingHold { point, pass, reached, released });
         }
         Hold { is_reached, release }

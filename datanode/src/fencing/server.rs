@@ -5,11 +5,11 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_proto::admin::KeyRange;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::connection::{Connection, Failure, Part, Record};
 use crate::{FollowOutcome, Following, OpenOptions, OpenRequest, RegionError, RegionPart, RegionServer};
@@ -80,7 +80,7 @@ impl<S: TestedServer> ServerConnection<S> {
     }
 
     fn opened(&self) -> MutexGuard<'_, HashMap<RegionId, (Epoch, KeyRange)>> {
-        self.opened.lock().unwrap_or_else(PoisonError::into_inner)
+        self.opened.lock()
     }
 
     fn request(&self, region: RegionId, epoch: Epoch, keys: &Range<u64>) -> OpenRequest {
@@ -154,7 +154,7 @@ impl<S: TestedServer> Connection for ServerConnection<S> {
 
     async fn open_follower(&self, region: RegionId, epoch: Epoch) -> Result<(), Failure> {
         self.following()?;
-        self.server.open(region, OpenOptions::candidate(epoch)).await.map_err(failure)
+        self.server.open(region, OpenOptions::new(epoch)).await.map_err(failure)
     }
 
     async fn follow(&self, region: RegionId, epoch: Epoch) -> Result<(), Failure> {

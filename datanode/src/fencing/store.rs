@@ -6,10 +6,11 @@ mod serials;
 
 use std::collections::HashMap;
 use std::marker::PhantomData;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use metasrv_core::id::{Epoch, RegionId};
+use parking_lot::Mutex;
 
 use super::server::INSTALLATION;
 use super::{
@@ -70,11 +71,11 @@ pub async fn test_store_with<St: TestedStore, F: Future<Output = St>>(
     let report = test_with(options, async |process| {
         let store = PausingStore { store: connect().await, pauses: process.pauses };
         let server = Arc::new(Server::new(store, NodeOptions::default()));
-        connected.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::clone(&server.store));
+        connected.lock().push(Arc::clone(&server.store));
         ServerConnection::new(Adapter::<St> { server, opened: Mutex::default() })
     })
     .await?;
-    let stores = std::mem::take(&mut *connected.lock().unwrap_or_else(PoisonError::into_inner));
+    let stores = std::mem::take(&mut *connected.lock());
     if let [first, second, ..] = stores.as_slice() {
         change_log::test(&first.store, &second.store, options).await?;
         if let Some(serials) = first.store.serials() {
@@ -151,7 +152,7 @@ impl<St: TestedStore> RegionServer for Adapter<St> {
     async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
         self.server.open_for_writing(request).await?;
         let opened = (request.epoch, request.range.clone().unwrap_or_default());
-        self.opened.lock().unwrap_or_else(PoisonError::into_inner).insert(request.region, opened);
+        self.opened.lock().insert(request.region, opened);
         Ok(())
     }
 
@@ -199,7 +200,7 @@ impl<St: TestedStore> TestedServer for Adapter<St> {
     }
 
     async fn scan(&self, region: RegionId) -> Result<Vec<(String, String)>, Failure> {
-        let opened = self.opened.lock().unwrap_or_else(PoisonError::into_inner).get(&region).cloned();
+        let opened = self.opened.lock().get(&region).cloned();
         let (epoch, range) =
             opened.ok_or_else(|| Failure::Unknown(format!("region {region} is not open")))?;
         let loaded = self.server.load(self.server.claim(INSTALLATION, region, epoch), &range, 0).await;

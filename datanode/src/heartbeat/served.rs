@@ -1,11 +1,11 @@
 //! Chooses the regions whose durable state a heartbeat reports.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use metasrv_core::id::RegionId;
-use metasrv_core::served::Served;
+use metasrv_core::served::DurableState;
 use metasrv_proto::admin::{GivenUpRegion, ServedRegion};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::region_server::RegionServer;
 
@@ -21,7 +21,7 @@ pub(crate) struct ServedReports(Mutex<Reported>);
 
 #[derive(Default)]
 struct Reported {
-    states: BTreeMap<RegionId, Served>,
+    states: BTreeMap<RegionId, DurableState>,
     /// The last region whose position was reported.
     cursor: RegionId,
 }
@@ -46,16 +46,20 @@ impl ServedReports {
     }
 
     fn reported(&self) -> MutexGuard<'_, Reported> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
-fn current(server: &dyn RegionServer) -> BTreeMap<RegionId, Served> {
+fn current(server: &dyn RegionServer) -> BTreeMap<RegionId, DurableState> {
     server.abilities().progress.map(|progress| progress.served()).into_iter().flatten().collect()
 }
 
 impl Reported {
-    fn changes(&mut self, current: &BTreeMap<RegionId, Served>, given_up: &[RegionId]) -> Vec<ServedRegion> {
+    fn changes(
+        &mut self,
+        current: &BTreeMap<RegionId, DurableState>,
+        given_up: &[RegionId],
+    ) -> Vec<ServedRegion> {
         self.states.retain(|region, state| current.get(region).is_some_and(|now| now.epoch == state.epoch));
         let last = given_up.iter().filter_map(|region| current.get_key_value(region));
         let mut changes: Vec<_> = last.filter(|(region, now)| self.states.get(region) != Some(now)).collect();
@@ -70,7 +74,7 @@ impl Reported {
         changes.extend(opened.take(MAX_REGIONS - MAX_POSITIONS).chain(moved));
         changes.truncate(MAX_REGIONS);
         self.states.extend(changes.iter().copied());
-        let to_wire = |(region, state): (&RegionId, &Served)| ServedRegion {
+        let to_wire = |(region, state): (&RegionId, &DurableState)| ServedRegion {
             region_id: region.0,
             epoch: state.epoch.0,
             position: state.position,
@@ -87,8 +91,8 @@ mod tests {
 
     use super::*;
 
-    fn regions(count: u64, epoch: u64, position: u64) -> BTreeMap<RegionId, Served> {
-        (1..=count).map(|id| (RegionId(id), Served::new(Epoch(epoch), position))).collect()
+    fn regions(count: u64, epoch: u64, position: u64) -> BTreeMap<RegionId, DurableState> {
+        (1..=count).map(|id| (RegionId(id), DurableState::new(Epoch(epoch), position))).collect()
     }
 
     #[test]

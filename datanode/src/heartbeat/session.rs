@@ -24,7 +24,6 @@ use crate::instructions::mailbox::OutgoingMessage;
 use crate::lease::followers::FollowerTable;
 use crate::lease::followers::report::ReportKind;
 use crate::lease::region_report::{BRIEF_REPORT_THRESHOLD, ReportBody};
-use crate::mutex::lock;
 use crate::response_handler::{HandleControl, HandlerError, HeartbeatResponseHandler, ResponseContext};
 
 /// Time for which region changes are batched before they are reported. An instruction that opens 1,000
@@ -134,7 +133,7 @@ impl DatanodeSession {
         } else {
             Vec::new()
         };
-        let extensions = lock(&self.shared.extensions).clone();
+        let extensions = self.shared.extensions.lock().clone();
         let mut request = HeartbeatRequest {
             duration_since_epoch,
             region_stats,

@@ -1,12 +1,13 @@
 //! State shared by the heartbeat task, its session and the UDP renewals.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex};
 
 use metasrv_client::MetaClient;
 use metasrv_proto::admin::{DirectoryLock, RegionStorage};
 use metasrv_proto::meta::NodeInfo;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::heartbeat::served::ServedReports;

@@ -8,7 +8,7 @@
 //! | 3 | The datanode reports the stop, and metasrv reassigns the remaining regions without waiting for leases | They resume after about 100 ms, if another datanode has the data |
 //! | 4 | The datanode closes its followers, which have served reads until now | None |
 //!
-//! If metasrv is unreachable or too old to support this, the leases expire instead.
+//! If metasrv is unreachable, the leases expire instead.
 
 use std::future::{pending, ready};
 use std::time::Duration;
@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::heartbeat::task::HeartbeatTask;
 use crate::lease::alive_keeper::RegionAliveKeeper;
 use crate::lease::region_lease::RegionLeaseHandle;
-use crate::region_server::OpenAs;
+use crate::open_mode::OpenAs;
 
 /// Time reserved at the end of a shutdown for stopping writes and reporting that to metasrv. At most half of
 /// the time limit is reserved.
@@ -131,7 +131,7 @@ impl HeartbeatTask {
         }
     }
 
-    /// Requests to leave, and waits until this datanode leads no region. Fails with the reason if regions
+    /// Requests to leave, and waits until this datanode owns no region. Fails with the reason if regions
     /// cannot move before `until`.
     async fn wait_for_migrations(&self, until: Instant) -> Result<(), String> {
         while !self.keeper().leader_regions().is_empty() {
@@ -177,7 +177,7 @@ impl RegionAliveKeeper {
     /// Returns the regions that are open as leaders, including those whose writes a migration has stopped.
     fn leader_regions(&self) -> Vec<RegionId> {
         let is_led = |(region, open): (&RegionId, &RegionLeaseHandle)| {
-            (open.options().kind == OpenAs::Leader).then_some(*region)
+            (open.mode().kind == OpenAs::Writer).then_some(*region)
         };
         self.open_regions().iter().filter_map(is_led).collect()
     }

@@ -16,7 +16,6 @@ use crate::abilities::StorageCheck;
 use crate::instructions::region_work::catch_panic;
 use crate::lease::alive_keeper::RegionAliveKeeper;
 use crate::lease::write_progress::{ProgressSampler, SAMPLE_INTERVAL};
-use crate::mutex::lock;
 use crate::region_server::RegionError;
 
 /// Time between the starts of two checks, unless the storage is idle and asks for longer.
@@ -45,7 +44,7 @@ pub(crate) async fn sample_writes(keeper: Arc<RegionAliveKeeper>) {
         keeper.health.record_progress(progress);
         let epoch_of = |region| keeper.region(region).map(|open| open.epoch());
         keeper.health.record_failing(keeper.health.requests.sample(epoch_of, Instant::now()));
-        if let Some(calls) = &mut *lock(&keeper.health.calls) {
+        if let Some(calls) = &mut *keeper.health.calls.lock() {
             calls.expire(|region| epoch_of(region).is_some());
         }
     }

@@ -4,8 +4,8 @@
 //! `metactl recover` makes its plan from these offers instead.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -77,7 +77,7 @@ async fn offer(shared: &HeartbeatState, addr: &str) -> Option<String> {
             other => Some(Rejection::OtherInstallation(other)),
         };
         if rejection.is_some() {
-            *shared.rejection.lock().unwrap_or_else(PoisonError::into_inner) = rejection;
+            *shared.rejection.lock() = rejection;
         }
         let Some(after) = response.list_after_region_id else {
             return Some(response.leader).filter(|leader| !leader.is_empty());

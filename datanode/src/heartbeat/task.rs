@@ -11,8 +11,8 @@
 //! ```
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use metasrv_client::{MetaClient, NodeSession, Violation, parse_address, wall_clock_ms};
@@ -21,6 +21,7 @@ use metasrv_core::keyspace;
 use metasrv_core::time::Clock;
 use metasrv_proto::admin::{Capability, DirectoryLock, RegionStorage};
 use metasrv_proto::meta::{NodeInfo, Role};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 
@@ -39,7 +40,6 @@ use crate::instructions::queue::{CloseRegionsHandler, ExecutorReceiver, Instruct
 use crate::instructions::region_work::RegionWorkQueues;
 use crate::lease::alive_keeper::RegionAliveKeeper;
 use crate::lease::followers::FollowerTable;
-use crate::mutex::lock;
 use crate::region_server::{RegionEventReceiver, RegionEventSender, RegionServer, Storage, region_events};
 use crate::response_handler::{HandlerGroupExecutor, HeartbeatResponseHandler};
 
@@ -50,6 +50,7 @@ const MAX_EXTENSIONS: usize = 64;
 const MAX_EXTENSION_BYTES: usize = 1 << 20;
 
 /// The configuration of a [`HeartbeatTask`]. Create it with [`new`](Self::new), and then set optional fields.
+#[non_exhaustive]
 pub struct HeartbeatTaskOptions {
     /// The client that connects to metasrv. Its role must be [`Role::Datanode`], and its `member_id` is the
     /// node id.
@@ -70,8 +71,7 @@ pub struct HeartbeatTaskOptions {
     pub full_report_interval: Duration,
     /// The storage engine that hosts the regions.
     pub region_server: Arc<dyn RegionServer>,
-    /// The channel for regions that the application opens or closes on its own. Clone the sender, or use
-    /// [`HeartbeatTask::start_with_events`].
+    /// The channel for regions that the application opens or closes on its own. Clone the sender.
     pub events: (RegionEventSender, RegionEventReceiver),
     /// Notified after each heartbeat response has been handled, when leases may have been renewed.
     pub leases_notifier: Option<Arc<Notify>>,
@@ -148,6 +148,7 @@ pub struct InvalidOptions {
 
 /// The reason why a [`HeartbeatTask`] ended. Returned by [`HeartbeatTask::ended`].
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum TaskEnd {
     /// The task was stopped, shut down or dropped.
     Stopped,
@@ -171,7 +172,6 @@ pub struct HeartbeatTask {
     shared: Arc<HeartbeatState>,
     /// The inputs of the background task. `None` once it has been started.
     inputs: Mutex<Option<TaskInputs>>,
-    events: RegionEventSender,
     stop: watch::Sender<bool>,
     end: watch::Sender<Option<TaskEnd>>,
 }
@@ -243,7 +243,7 @@ impl HeartbeatTask {
         let instructions = InstructionExecutor {
             server: region_server,
             keeper: Arc::clone(&keeper),
-            _events: event_sender.clone(),
+            _events: event_sender,
             mailbox,
             client: client.clone(),
             nonce: incarnation.nonce,
@@ -278,7 +278,7 @@ impl HeartbeatTask {
         });
         let parts = TaskInputs { interval, replies, events, commands: orders, instructions };
         let (stop, end) = (watch::channel(false).0, watch::channel(None).0);
-        Ok(HeartbeatTask { shared, inputs: Mutex::new(Some(parts)), events: event_sender, stop, end })
+        Ok(HeartbeatTask { shared, inputs: Mutex::new(Some(parts)), stop, end })
     }
 
     /// Enables or disables UDP renewals. Call this before [`HeartbeatTask::start`].
@@ -309,7 +309,7 @@ impl HeartbeatTask {
             );
             return Err(InvalidOptions { violations: vec![Violation { field: "extensions", rule }] });
         }
-        *lock(&self.shared.extensions) = values;
+        *self.shared.extensions.lock() = values;
         Ok(())
     }
 
@@ -318,7 +318,7 @@ impl HeartbeatTask {
     /// # Panics
     /// Panics if called outside a Tokio runtime.
     pub fn start(&self) {
-        let Some(parts) = self.inputs.lock().unwrap_or_else(PoisonError::into_inner).take() else {
+        let Some(parts) = self.inputs.lock().take() else {
             tracing::warn!(node_id = self.node_id(), "the heartbeat task is already running");
             return;
         };
@@ -372,7 +372,7 @@ impl HeartbeatTask {
 
     /// Returns the latest reason why a replica has not accepted this datanode's installation.
     pub(crate) fn rejection(&self) -> Option<Rejection> {
-        *self.shared.rejection.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.shared.rejection.lock()
     }
 
     /// Returns whether a region's durable state has changed since a heartbeat reported it to the connected leader.
@@ -408,15 +408,6 @@ impl HeartbeatTask {
                 None => warm.await,
             }
         }
-    }
-
-    /// Starts the task like [`HeartbeatTask::start`], and returns a sender for regions that the application
-    /// opens or closes on its own.
-    ///
-    /// This is an alternative to setting [`HeartbeatTaskOptions::events`].
-    pub fn start_with_events(&self) -> RegionEventSender {
-        self.start();
-        self.events.clone()
     }
 
     /// Returns the id of this datanode.

@@ -1,14 +1,13 @@
 //! Tells a new leader what it needs to rule out a rollback of the metadata store: the last stamp that this process has
 //! received, and which of its leases are still valid.
 
-use std::sync::Mutex;
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use metasrv_proto::admin::{LeaseReport, Stamp};
 use metasrv_proto::meta::{HeartbeatRequest, HeartbeatResponse};
 
 use crate::lease::alive_keeper::RegionAliveKeeper;
-use crate::mutex::lock;
 
 /// Maximum number of regions in a [`LeaseReport`].
 const MAX_LAPSED_REGIONS: usize = 1_000;
@@ -24,7 +23,7 @@ impl Testimony {
     /// Records a response. Returns whether the leader waits for a report that the request did not have.
     pub(crate) fn record(&self, response: &HeartbeatResponse) -> bool {
         if let Some(stamp) = &response.stamp {
-            *lock(&self.stamp) = Some(**stamp);
+            *self.stamp.lock() = Some(**stamp);
         }
         // A response to a reply, or a pushed one, does not tell whether the leader still wants reports.
         let is_wanted = response.lease_report_wanted;
@@ -41,7 +40,7 @@ impl Testimony {
         is_handshake: bool,
     ) {
         if is_handshake {
-            request.stamp = lock(&self.stamp).map(Box::new);
+            request.stamp = self.stamp.lock().map(Box::new);
         }
         // The check takes time for every open region, and no lease on a storage that fences is held back.
         let may_be_held = request.storage.as_ref().is_none_or(|it| !it.fences || !it.writes_until_refused());

@@ -8,8 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_client::tls::dial::Datagrams;
-use metasrv_core::guard::Rule;
-use metasrv_core::guard::switch::holds;
+use metasrv_core::guard::{Rule, holds};
 use metasrv_proto::admin::{LaneOffer, RenewedSet};
 use metasrv_proto::meta::RegionLease;
 use metasrv_proto::udp_renewal::{BYTES, Datagram, Key, Kind};

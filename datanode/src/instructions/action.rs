@@ -88,7 +88,7 @@ impl Action {
         if self == Action::Close && target.follower { Action::CloseFollower } else { self }
     }
 
-    /// Returns whether the action makes this datanode the leader of `target`.
+    /// Returns whether the action makes this datanode the writer of `target`.
     pub(crate) fn opens_writer(self, target: &RegionTarget) -> bool {
         self == Action::Upgrade || (self == Action::Open && !target.candidate)
     }

@@ -13,7 +13,7 @@
 //! | follow | the follower is registered, before it has loaded | forgets the region, and tracks the follower instead |
 //!
 //! A heartbeat follows the reply immediately and reports the change. In a migration, the response to that
-//! heartbeat grants the new leader's lease. If the storage fences and the instruction allows it, the region
+//! heartbeat grants the new writer's lease. If the storage fences and the instruction allows it, the region
 //! is writable before that response.
 
 mod follower_task;
@@ -22,7 +22,7 @@ mod opening;
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -31,6 +31,7 @@ use metasrv_client::MetaClient;
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{InstructionReply, RegionOutcome, RegionTarget, instruction};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -45,9 +46,8 @@ use crate::instructions::queries;
 use crate::instructions::queue::{ExecutorCommand, ExecutorReceiver};
 use crate::instructions::region_work::{RegionWorkQueues, WorkHandle, WorkResult};
 use crate::lease::alive_keeper::RegionAliveKeeper;
-use crate::region_server::{
-    OpenAs, OpenOptions, Position, RegionError, RegionEventSender, RegionServer, RegionServerEvent,
-};
+use crate::open_mode::{OpenAs, OpenMode};
+use crate::region_server::{Position, RegionError, RegionEventSender, RegionServer, RegionServerEvent};
 
 /// Maximum number of instructions from one queue that run concurrently. Each replies within
 /// [`REPLY_TIMEOUT`].
@@ -105,7 +105,7 @@ impl Drop for AbortWorkOnDrop<'_> {
         if let Some(followers) = &self.0.keeper.followers {
             followers.abandon();
         }
-        self.0.follower_tasks.lock().unwrap_or_else(PoisonError::into_inner).abort_all();
+        self.0.follower_tasks.lock().abort_all();
     }
 }
 
@@ -275,7 +275,7 @@ impl InstructionExecutor {
         // Stop writes before queueing, because the work would have to wait for any write that began meanwhile.
         match action {
             Action::Downgrade => self.keeper.stop(region, epoch),
-            Action::Follow => self.stop_leading(held, target)?,
+            Action::Follow => self.stop_writer(held, target)?,
             _ => {}
         }
         let (this, wanted) = (Arc::clone(self), target.clone());
@@ -314,7 +314,7 @@ impl InstructionExecutor {
             Action::Flush => self.server.flush(region).await.map(|()| 0),
             Action::Downgrade => self.downgrade(region, epoch).await,
             Action::Pause => self.pause(region).await.map(|()| 0),
-            Action::CatchUp if held == Some(OpenOptions::candidate(epoch)) => {
+            Action::CatchUp if held == Some(OpenMode::candidate(epoch)) => {
                 self.catch_up(region, target.position).await
             }
             Action::CatchUp => Err(RegionError::new(format!(
@@ -326,11 +326,7 @@ impl InstructionExecutor {
     }
 
     /// Returns the options with which the target is open, if it is. Fails if the instruction is outdated.
-    fn check_target(
-        &self,
-        action: Action,
-        target: &RegionTarget,
-    ) -> Result<Option<OpenOptions>, RegionError> {
+    fn check_target(&self, action: Action, target: &RegionTarget) -> Result<Option<OpenMode>, RegionError> {
         // Closing a follower is safe under any epoch. After a restore, metasrv may know only a lower one.
         if action == Action::CloseFollower {
             return Ok(None);
@@ -341,8 +337,8 @@ impl InstructionExecutor {
 
     /// Returns the options with which the region is open, if it is. Fails if it is open under an epoch above
     /// `epoch`.
-    fn check_epoch(&self, region: RegionId, epoch: Epoch) -> Result<Option<OpenOptions>, RegionError> {
-        let held = self.keeper.region(region).map(|open| open.options());
+    fn check_epoch(&self, region: RegionId, epoch: Epoch) -> Result<Option<OpenMode>, RegionError> {
+        let held = self.keeper.region(region).map(|open| open.mode());
         match held {
             Some(higher) if higher.epoch > epoch => Err(RegionError::new(format!(
                 "the region is open under epoch {}, which is newer than epoch {epoch}",
@@ -371,11 +367,11 @@ impl InstructionExecutor {
         {
             return Err(RegionError::new(format!("writes in flight did not finish within {limit:?}")));
         }
-        match self.keeper.region(region).map(|open| open.options().kind) {
-            Some(OpenAs::Leader) => {
+        match self.keeper.region(region).map(|open| open.mode().kind) {
+            Some(OpenAs::Writer) => {
                 self.server.end_writes(region, epoch).await.map(|position| position.map_or(0, Position::get))
             }
-            // This process does not lead the region, so it has no writes to make durable.
+            // This process does not own the region, so it has no writes to make durable.
             Some(OpenAs::Candidate) | None => Ok(0),
         }
     }

@@ -3,7 +3,7 @@
 //! | split by | source of the bound, in order of preference |
 //! | --- | --- |
 //! | load | sampled keys of reads and writes; if they cover too little of the load, the sources for size |
-//! | size | [`RegionSizes::halves`](crate::RegionSizes::halves); [`RegionServer::middle`]; in a hash keyspace, the midpoint of the region's hashes |
+//! | size | [`RegionSizes::halves`](crate::RegionSizes::halves); in a hash keyspace, the midpoint of the region's hashes |
 //!
 //! Every returned bound is valid for metasrv: a hash in a hash keyspace, otherwise at most 256 bytes of a
 //! key.
@@ -13,10 +13,10 @@
 //! weight, because a read may check its key twice, once or never.
 
 use metasrv_core::id::RegionId;
-use metasrv_core::keyspace::{BOUND_BYTES, HASH_BYTES};
+use metasrv_core::keyspace::BOUND_BYTES;
 use metasrv_proto::admin::{KeyRange, RegionOutcome};
 
-use crate::halves::{MAX_KEY_PERCENT, truncate_to_bound};
+use crate::halves::MAX_KEY_PERCENT;
 use crate::lease::alive_keeper::RegionAliveKeeper;
 use crate::region_server::RegionServer;
 
@@ -84,18 +84,13 @@ async fn find_size_bound(
         Some(sizes) => sizes.halves(region, range).await,
         None => None,
     };
-    let found = match halves {
-        Some(halves) => match halves.unsplittable_reason(region, "bytes").filter(|_| must_help) {
-            Some(obstacle) => return Err(obstacle),
-            None => halves.bound,
-        },
-        None => server
-            .middle(region)
-            .await
-            .and_then(|middle| middle_to_bound(range, &middle))
-            .map(|bound| (bound, 50)),
-    };
-    found
+    if must_help
+        && let Some(obstacle) = halves.as_ref().and_then(|it| it.unsplittable_reason(region, "bytes"))
+    {
+        return Err(obstacle);
+    }
+    halves
+        .and_then(|halves| halves.bound)
         .filter(|(bound, _)| range.has(bound) && *bound != range.start)
         .or_else(|| Some((range.middle_of_hashes()?, 50)))
         .ok_or_else(|| {
@@ -106,33 +101,15 @@ async fn find_size_bound(
         })
 }
 
-/// Converts the result of [`RegionServer::middle`] to a bound.
-///
-/// In a hash keyspace, embedders return either a hash or a key. The median key has an arbitrary hash, so a key yields `None`: the
-/// midpoint of the hashes is the better estimate. Eight bytes can be either. They count as a hash if the region cannot have them as a
-/// key, or if they lie in the central half of its hashes, where they are a good bound in both cases.
-fn middle_to_bound(range: &KeyRange, middle: &[u8]) -> Option<Vec<u8>> {
-    if !range.hashed {
-        return Some(truncate_to_bound(middle).to_vec());
-    }
-    let is_central = || {
-        let midpoint = range.middle_of_hashes()?;
-        let start = KeyRange { end: midpoint.clone(), ..range.clone() }.middle_of_hashes()?;
-        let end = KeyRange { start: midpoint, ..range.clone() }.middle_of_hashes()?;
-        Some(KeyRange { start, end, ..range.clone() }.has(middle))
-    };
-    (middle.len() == HASH_BYTES && (!range.has_key(middle) || is_central() == Some(true)))
-        .then(|| middle.to_vec())
-}
-
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
     use std::time::Duration;
 
     use async_trait::async_trait;
     use metasrv_core::id::Epoch;
     use metasrv_core::keyspace::check_bound;
+    use parking_lot::Mutex;
 
     use super::*;
     use crate::abilities::{Abilities, RegionSizes};
@@ -146,7 +123,6 @@ mod tests {
 
     #[derive(Default)]
     struct Embedder {
-        middle: Option<Vec<u8>>,
         /// Keys with their sizes. `None`: the embedder does not implement `halves`.
         sizes: Option<Vec<(Vec<u8>, u64)>>,
         stats: Mutex<Vec<RegionStat>>,
@@ -154,6 +130,9 @@ mod tests {
 
     #[async_trait]
     impl RegionServer for Embedder {
+        async fn open_for_writing(&self, _: &crate::OpenRequest) -> Result<(), RegionError> {
+            Ok(())
+        }
         async fn open(&self, _: RegionId, _: OpenOptions) -> Result<(), RegionError> {
             Ok(())
         }
@@ -165,10 +144,7 @@ mod tests {
             Ok(())
         }
         fn stats(&self) -> Vec<RegionStat> {
-            std::mem::take(&mut self.stats.lock().unwrap())
-        }
-        async fn middle(&self, _: RegionId) -> Option<Vec<u8>> {
-            self.middle.clone()
+            std::mem::take(&mut self.stats.lock())
         }
         fn abilities(&self) -> Abilities<'_> {
             Abilities::default().with_sizes(self)
@@ -212,7 +188,7 @@ mod tests {
 
         fn heartbeat(&self, rcus: i64, wcus: i64) {
             let stat = RegionStat { region: REGION, rcus, wcus, ..RegionStat::default() };
-            *self.embedder.stats.lock().unwrap() = vec![stat];
+            *self.embedder.stats.lock() = vec![stat];
             self.keeper.report(false, true);
         }
 
@@ -229,10 +205,6 @@ mod tests {
         KeyRange { keyspace_id: 1, hashed, ..KeyRange::default() }
     }
 
-    fn with_middle(middle: &[u8]) -> Embedder {
-        Embedder { middle: Some(middle.to_vec()), ..Embedder::default() }
-    }
-
     fn with_sizes(sizes: impl IntoIterator<Item = (Vec<u8>, u64)>) -> Embedder {
         Embedder { sizes: Some(sizes.into_iter().collect()), ..Embedder::default() }
     }
@@ -244,22 +216,6 @@ mod tests {
     fn padded(mut key: Vec<u8>) -> Vec<u8> {
         key.resize(400, b'x');
         key
-    }
-
-    #[tokio::test]
-    async fn any_result_of_middle_becomes_a_valid_bound() {
-        let midpoint = (1_u64 << 63).to_be_bytes();
-        let central = 0x7000_0000_0000_0000_u64.to_be_bytes();
-        for (middle, bound) in
-            [(&b"customer-150"[..], midpoint), (&150_u64.to_be_bytes(), midpoint), (&central, central)]
-        {
-            assert_eq!(Datanode::new(whole(true), with_middle(middle)).find(true).await.bound, bound);
-        }
-        let long = padded(key(150));
-        assert_eq!(Datanode::new(whole(false), with_middle(&long)).find(true).await.bound, long[..256]);
-        let from_prefix = KeyRange { start: long[..256].to_vec(), ..whole(false) };
-        let outcome = Datanode::new(from_prefix, with_middle(&long)).find(true).await;
-        assert!(outcome.error.contains("256 bytes"), "{outcome:?}");
     }
 
     #[tokio::test]
@@ -343,7 +299,7 @@ mod tests {
     fn the_start_and_the_end_of_a_small_load_are_reported_at_once() {
         let datanode = Datanode::new(whole(false), Embedder::default());
         let listed = [0, 3, 3, 0].map(|rcus| {
-            *datanode.embedder.stats.lock().unwrap() =
+            *datanode.embedder.stats.lock() =
                 vec![RegionStat { region: REGION, rcus, ..RegionStat::default() }];
             let (_, (stats, _)) = datanode.keeper.report(false, true);
             stats.first().map(|stat| stat.rcus)
@@ -369,7 +325,7 @@ mod tests {
     #[tokio::test]
     async fn reads_without_keys_are_not_attributed_to_a_sampled_key() {
         for scans in [0, 50_000] {
-            let datanode = Datanode::new(whole(false), with_middle(b"m"));
+            let datanode = Datanode::new(whole(false), with_sizes([(b"a".to_vec(), 1), (b"m".to_vec(), 1)]));
             (0..2_000).for_each(|_| datanode.write(b"counter"));
             (0..scans / 50).for_each(|_| datanode.read(b"counter"));
             (0..scans).for_each(|_| drop(datanode.keeper.range(REGION)));

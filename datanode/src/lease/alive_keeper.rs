@@ -10,16 +10,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use metasrv_core::guard::Rule;
-use metasrv_core::guard::switch::carried;
+use metasrv_core::guard::{Rule, carried};
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::time::{BootTime, Clock};
 use metasrv_proto::admin::KeyRange;
 use metasrv_proto::meta;
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use tokio::sync::Notify;
 
 use crate::lease::calls::CallLog;
@@ -33,7 +33,8 @@ use crate::lease::region_report::{BRIEF_REPORT_THRESHOLD, RegionReporter, Report
 use crate::lease::write_guard::{InFlightWrites, NotWritable, WriteGuard, WriteTicket};
 use crate::lease::write_health::HealthTracker;
 use crate::lease::write_progress::ActiveRegions;
-use crate::region_server::{OpenAs, OpenOptions, RegionRole, RegionServer, RegionServerEvent};
+use crate::open_mode::{OpenAs, OpenMode};
+use crate::region_server::{RegionRole, RegionServer, RegionServerEvent};
 use crate::response_handler::{HandleControl, HandlerError, HeartbeatResponseHandler, ResponseContext};
 
 /// Minimum time after a full region list before another is sent in an unscheduled heartbeat, in milliseconds.
@@ -175,8 +176,7 @@ impl RegionAliveKeeper {
     /// read.
     ///
     /// # Errors
-    /// Returns [`NotWritable::NotOpen`] or [`NotWritable::Candidate`] if this process does not lead the
-    /// region. Returns [`NotWritable::NotLeased`] if the region has just taken over keys and has not been
+    /// Returns [`NotWritable::NotOpen`] or [`NotWritable::Candidate`] if this process does not own the region. Returns [`NotWritable::NotLeased`] if the region has just taken over keys and has not been
     /// writable since.
     pub fn read_guard(&self, region: RegionId) -> Result<ReadGuard, NotWritable> {
         self.open_regions().get(region).ok_or(NotWritable::NotOpen(region))?.read_guard(self.storage_fences)
@@ -190,7 +190,7 @@ impl RegionAliveKeeper {
     /// Returns the number of regions that are currently writable.
     pub fn writable(&self) -> usize {
         let now = self.clock.now();
-        self.open_regions().iter().filter(|(_, open)| open.role_at(now) == RegionRole::Leader).count()
+        self.open_regions().iter().filter(|(_, open)| open.role_at(now) == RegionRole::Writer).count()
     }
 
     /// Returns the regions that are writable without a valid lease, protected only by the storage's fencing.
@@ -212,16 +212,16 @@ impl RegionAliveKeeper {
     }
 
     pub(crate) fn open_regions(&self) -> RwLockReadGuard<'_, OpenRegions> {
-        self.regions.read().unwrap_or_else(PoisonError::into_inner)
+        self.regions.read()
     }
 
     /// Enables lookups by key. Call it before any region is opened.
     pub(crate) fn index_ranges(&self) {
-        self.regions.write().unwrap_or_else(PoisonError::into_inner).index_ranges();
+        self.regions.write().index_ranges();
     }
 
     fn common_grants(&self) -> MutexGuard<'_, CommonGrants> {
-        self.common_grants.lock().unwrap_or_else(PoisonError::into_inner)
+        self.common_grants.lock()
     }
 
     /// Returns `true` if no region is open.
@@ -248,7 +248,7 @@ impl RegionAliveKeeper {
     /// has no lease.
     pub(crate) fn has_unwritable_region(&self) -> bool {
         let now = self.clock.now();
-        let awaited = |open: &RegionLeaseHandle| open.role_at(now) != RegionRole::Leader;
+        let awaited = |open: &RegionLeaseHandle| open.role_at(now) != RegionRole::Writer;
         self.open_regions().iter().any(|(_, open)| awaited(open))
     }
 
@@ -257,7 +257,7 @@ impl RegionAliveKeeper {
     pub(crate) fn lapsed_regions(&self, limit: usize) -> Option<Vec<u64>> {
         let (regions, now) = (self.open_regions(), self.clock.now());
         let lapsed =
-            regions.iter().filter(|(_, open)| open.until() <= now && open.options().kind == OpenAs::Leader);
+            regions.iter().filter(|(_, open)| open.until() <= now && open.mode().kind == OpenAs::Writer);
         Some(lapsed.map(|(region, _)| region.0).take(limit + 1).collect())
             .filter(|ids: &Vec<u64>| ids.len() <= limit)
     }
@@ -291,12 +291,12 @@ impl RegionAliveKeeper {
     fn build_report(&self, occasion: Occasion, knows_sets: bool) -> (u64, ReportBody) {
         let is_brief = occasion == Occasion::Brief;
         let stats = if is_brief { Vec::new() } else { self.server.stats() };
-        let mut reports = self.reporter.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reports = self.reporter.lock();
         // Read the time before the regions, so that a region missing from the report is newer than this
         // request.
         let duration_ms = self.duration_since_epoch_ms();
         let wanted = !is_brief && self.full_list_requested.swap(false, Ordering::AcqRel);
-        let mut open = self.regions.write().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.regions.write();
         record_units(&open, &stats, duration_ms);
         let (stats, mut set) = if occasion == Occasion::DigestHandshake && !wanted && open.len() > 0 {
             // If the leader asks for the list, it gets it at once.
@@ -323,7 +323,7 @@ impl RegionAliveKeeper {
     /// Returns the timestamp, version and digest for a UDP renewal, and records them as sent. Region changes
     /// remain pending for the next heartbeat.
     pub(crate) fn record_udp_request(&self) -> SentRegionSet {
-        let _in_order_of_time = self.reporter.lock().unwrap_or_else(PoisonError::into_inner);
+        let _in_order_of_time = self.reporter.lock();
         let (duration_ms, open) = (self.duration_since_epoch_ms(), self.open_regions());
         let sent = SentRegionSet { duration_ms, version: open.version(), digest: open.digest() };
         self.common_grants().record_request(sent);
@@ -332,7 +332,7 @@ impl RegionAliveKeeper {
 
     /// Sets the minimum time between two heartbeats that list changed statistics, for the current stream.
     pub(crate) fn set_stats_interval(&self, ms: u32) {
-        self.reporter.lock().unwrap_or_else(PoisonError::into_inner).set_stats_interval(ms);
+        self.reporter.lock().set_stats_interval(ms);
     }
 
     /// Schedules a full region list, because the metasrv leader has lost track of the open regions.
@@ -383,12 +383,12 @@ impl RegionAliveKeeper {
     /// open.
     pub(crate) fn stop(&self, region: RegionId, epoch: Epoch) {
         let is_repeated = {
-            let mut stopped = self.stopped.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut stopped = self.stopped.lock();
             let highest = stopped.entry(region).or_default();
             std::mem::replace(highest, (*highest).max(epoch)) >= epoch
         };
         // From here on, opening the region finds this epoch in `stopped`, and cannot write under it.
-        let mut open = self.regions.write().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.regions.write();
         if open.get(region).is_some() {
             open.change(region, |open, _| open.stop(epoch));
             drop(open);
@@ -403,7 +403,7 @@ impl RegionAliveKeeper {
     /// Permanently stops writes to all regions, including regions opened later. Returns the regions that may
     /// have in-flight writes.
     pub(crate) fn stop_all(&self) -> Vec<RegionId> {
-        let regions = self.regions.write().unwrap_or_else(PoisonError::into_inner);
+        let regions = self.regions.write();
         self.all_stopped.store(true, Ordering::Release);
         for (region, open) in regions.iter() {
             open.stop(EVERY_EPOCH);
@@ -411,7 +411,7 @@ impl RegionAliveKeeper {
         }
         drop(regions);
         // Include closed regions, because a write may outlive the closing of its region.
-        self.writes.lock().unwrap_or_else(PoisonError::into_inner).keys().copied().collect()
+        self.writes.lock().keys().copied().collect()
     }
 
     /// Returns the highest epoch under which writes to the region were stopped, or 0.
@@ -419,7 +419,7 @@ impl RegionAliveKeeper {
         if self.all_stopped.load(Ordering::Acquire) {
             return EVERY_EPOCH;
         }
-        let stopped = self.stopped.lock().unwrap_or_else(PoisonError::into_inner);
+        let stopped = self.stopped.lock();
         stopped.get(&region).copied().unwrap_or_default()
     }
 
@@ -442,10 +442,10 @@ impl RegionAliveKeeper {
     pub(crate) fn apply_event_with_range(&self, event: RegionServerEvent, range: Option<KeyRange>) {
         let changed = match event {
             RegionServerEvent::Registered(region, epoch) => {
-                self.register(region, OpenOptions::leader(epoch), range, false)
+                self.register(region, OpenMode::writer(epoch), range, false)
             }
             RegionServerEvent::RegisteredCandidate(region, epoch) => {
-                self.register(region, OpenOptions::candidate(epoch), range, false)
+                self.register(region, OpenMode::candidate(epoch), range, false)
             }
             RegionServerEvent::Deregistered(region) => self.deregister(region),
         };
@@ -454,9 +454,9 @@ impl RegionAliveKeeper {
         }
     }
 
-    /// Registers a leader that has just taken keys over from another region.
+    /// Registers a writer that has just taken keys over from another region.
     pub(crate) fn register_after_take_over(&self, region: RegionId, epoch: Epoch, range: Option<KeyRange>) {
-        if self.register(region, OpenOptions::leader(epoch), range, true) {
+        if self.register(region, OpenMode::writer(epoch), range, true) {
             self.note_change();
         }
     }
@@ -464,13 +464,13 @@ impl RegionAliveKeeper {
     fn register(
         &self,
         region: RegionId,
-        options: OpenOptions,
+        options: OpenMode,
         range: Option<KeyRange>,
         took_over: bool,
     ) -> bool {
         let range = range.map(Arc::new);
-        let OpenOptions { epoch, kind } = options;
-        let mut regions = self.regions.write().unwrap_or_else(PoisonError::into_inner);
+        let OpenMode { epoch, kind } = options;
+        let mut regions = self.regions.write();
         match regions.get(region) {
             Some(open) if epoch > open.epoch() => {
                 tracing::info!(
@@ -507,7 +507,7 @@ impl RegionAliveKeeper {
     }
 
     fn write_counter(&self, region: RegionId, open: usize) -> Arc<InFlightWrites> {
-        let mut all = self.writes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.writes.lock();
         if let Some(in_flight) = all.get(&region).and_then(Weak::upgrade) {
             return in_flight;
         }
@@ -522,12 +522,12 @@ impl RegionAliveKeeper {
     /// Returns the counter of a region's in-flight writes, or `None` if the region is closed and no guard
     /// remains.
     pub(crate) fn writes(&self, region: RegionId) -> Option<Arc<InFlightWrites>> {
-        let all = self.writes.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.writes.lock();
         all.get(&region).and_then(Weak::upgrade)
     }
 
     fn deregister(&self, region: RegionId) -> bool {
-        let mut regions = self.regions.write().unwrap_or_else(PoisonError::into_inner);
+        let mut regions = self.regions.write();
         let Some(open) = regions.remove(region) else { return false };
         open.close();
         self.common_grants().region_closed(region);
@@ -582,7 +582,7 @@ impl RegionAliveKeeper {
         }
         drop(regions);
         if !revived.is_empty() {
-            self.revived.lock().unwrap_or_else(PoisonError::into_inner).append(&mut revived);
+            self.revived.lock().append(&mut revived);
             self.revived_notify.notify_one();
         }
         Ok(())

@@ -18,8 +18,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use metasrv_core::digest::Digest;
-use metasrv_core::guard::Rule;
-use metasrv_core::guard::switch::holds;
+use metasrv_core::guard::{Rule, holds};
 use metasrv_core::id::RegionId;
 use metasrv_core::time::BootTime;
 use metasrv_core::timing;

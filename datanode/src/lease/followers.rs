@@ -8,12 +8,13 @@ pub(crate) mod guard;
 pub(crate) mod report;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::time::Clock;
 use metasrv_proto::admin::{FollowerSet, KeyRange};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::watch;
 
 use self::follower::{CopyPhase, Follower};
@@ -197,11 +198,11 @@ impl FollowerTable {
     }
 
     fn entries(&self) -> RwLockReadGuard<'_, Entries> {
-        self.entries.read().unwrap_or_else(PoisonError::into_inner)
+        self.entries.read()
     }
 
     fn entries_mut(&self) -> RwLockWriteGuard<'_, Entries> {
-        self.entries.write().unwrap_or_else(PoisonError::into_inner)
+        self.entries.write()
     }
 }
 

@@ -92,7 +92,7 @@ impl RegionAliveKeeper {
             };
             let max_wait = match error {
                 NotWritable::NotLeased(_) | NotWritable::Downgraded(_) if open.range().is_some() => wait,
-                // The route points to this datanode a few milliseconds before it leads. Rejecting the write
+                // The route points to this datanode a few milliseconds before it writes. Rejecting the write
                 // would cost the client a retry delay.
                 NotWritable::Candidate(_) => wait.min(self.migration_pause()),
                 _ => Duration::ZERO,

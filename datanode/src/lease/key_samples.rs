@@ -7,17 +7,15 @@
 mod recent;
 
 use std::borrow::Cow;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-use metasrv_core::guard::Rule;
-use metasrv_core::guard::switch::holds;
+use metasrv_core::guard::{Rule, holds};
 use metasrv_core::keyspace::HASH_BYTES;
 use metasrv_proto::admin::{KeyRange, SampledKey};
+use parking_lot::Mutex;
 
 use crate::halves::Halves;
 use crate::lease::requests::RequestKind;
-use crate::mutex::lock;
 use recent::RecentRequests;
 
 /// Number of requests per sample: one request in each block of this size is sampled.
@@ -92,7 +90,7 @@ impl Sampler {
             return;
         }
         let place = key.map(|key| range.place(key).into_owned());
-        let mut ring = lock(&self.ring);
+        let mut ring = self.ring.lock();
         match ring.get_mut(usize::try_from(block).unwrap_or_default() % MAX_SAMPLES) {
             Some(oldest) => *oldest = place,
             None => ring.push(place),
@@ -101,7 +99,7 @@ impl Sampler {
 
     /// Returns the samples, except for keys that a split has since given to another region.
     fn samples_within(&self, range: &KeyRange) -> Vec<Option<Vec<u8>>> {
-        let ring = lock(&self.ring);
+        let ring = self.ring.lock();
         ring.iter().filter(|place| place.as_ref().is_none_or(|place| range.has(place))).cloned().collect()
     }
 }
@@ -130,7 +128,7 @@ impl KeySamples {
         for (sampler, units) in [(&self.reads, reads), (&self.writes, writes)] {
             sampler.recent.record_heartbeat(units, sampler.requests.load(Ordering::Relaxed), now_ms);
         }
-        let mut units = lock(&self.units);
+        let mut units = self.units.lock();
         let period = now_ms / HALF_LIFE_MS;
         let halvings = u32::try_from(period.saturating_sub(units.period)).unwrap_or(u32::MAX);
         let add = |old: u64, new: i64| {
@@ -165,7 +163,7 @@ impl KeySamples {
 
     /// Returns the split key that halves the sampled load, or `None` if most of the load has unknown keys.
     pub(crate) fn halves(&self, range: &KeyRange) -> Option<Halves> {
-        let weights = match *lock(&self.units) {
+        let weights = match *self.units.lock() {
             // The region server has reported no units, so each request counts as one.
             CapacityUnits { reads: 0, writes: 0, .. } => {
                 [&self.reads, &self.writes].map(|sampler| u64::from(sampler.requests.load(Ordering::Relaxed)))

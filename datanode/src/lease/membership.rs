@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use metasrv_client::{INSTALLATION_HEADER, MISDIRECTED_HEADER};
-use metasrv_core::guard::Safeguard;
+use metasrv_core::guard::Rule;
 use metasrv_core::identity::Identity;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
@@ -82,7 +82,7 @@ impl Membership {
         let named = str::from_utf8(named).ok().and_then(|text| text.parse::<Identity>().ok());
         let (named, own) = (named.ok_or(Misdirected::Malformed)?, self.identity());
         let error = match own.installation {
-            _ if !Safeguard::RequestNamesInstallation.is_enabled() => return Ok(()),
+            _ if !Rule::RequestNamesInstallation.is_enabled() => return Ok(()),
             0 => return Err(Misdirected::NotJoined),
             installation if installation != named.installation => Misdirected::OtherInstallation,
             _ if !own.matches(named) => Misdirected::OtherLineage,

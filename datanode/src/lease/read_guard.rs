@@ -1,14 +1,14 @@
-//! [`ReadGuard`]: confirms after a read that the region had no newer leader, so that the result is not stale.
+//! [`ReadGuard`]: confirms after a read that the region had no newer writer, so that the result is not stale.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::time::{BootTime, Clock};
+use parking_lot::Mutex;
 use tokio::task::coop::consume_budget;
 
-use crate::mutex::lock;
 use crate::region_server::{RegionError, RegionServer};
 
 /// Queries a region's newest epoch in the storage, and caches the last result.
@@ -31,7 +31,7 @@ impl EpochQueries {
     /// Returns the region's newest epoch, from a query that began after `since`.
     async fn newest(&self, region: RegionId, own: Epoch, since: BootTime) -> Result<Epoch, RegionError> {
         // A cached epoch below the guard's own predates the raise of the region's epoch, so it needs a new query.
-        let cached = || lock(&self.latest).filter(|query| query.began > since && query.newest >= own);
+        let cached = || self.latest.lock().filter(|query| query.began > since && query.newest >= own);
         if let Some(query) = cached() {
             // A loop of reads that never waits would otherwise keep the heartbeats from running.
             consume_budget().await;
@@ -49,7 +49,7 @@ impl EpochQueries {
             self.server.upgrade().ok_or_else(|| RegionError::new("the region server was dropped"))?;
         let began = self.clock.now();
         let newest = server.newest_epoch(region).await?;
-        let mut latest = lock(&self.latest);
+        let mut latest = self.latest.lock();
         if latest.is_none_or(|latest| latest.began <= began) {
             *latest = Some(EpochQuery { began, newest });
         }
@@ -67,7 +67,7 @@ struct EpochQuery {
 /// Confirms that a read of one region was not stale.
 ///
 /// A process can lose a region without noticing, for example while it is paused. Take the guard, read, and
-/// then call [`confirm`](Self::confirm) to verify that the region has no leader under a newer epoch:
+/// then call [`confirm`](Self::confirm) to verify that the region has no writer under a newer epoch:
 ///
 /// ```no_run
 /// # async fn example(keeper: &datanode::RegionAliveKeeper, region: datanode::RegionId) -> Result<(), Box<dyn std::error::Error>> {
@@ -81,7 +81,7 @@ struct EpochQuery {
 /// How a read is confirmed depends on whether the storage [fences](crate::Storage::fences):
 ///
 /// - If it fences, the guard calls [`RegionServer::newest_epoch`] after the read. A lease proves nothing,
-///   because the next leader does not wait for it to expire.
+///   because the next writer does not wait for it to expire.
 /// - Otherwise a valid lease is enough, unless the region is being moved, split or merged. Without such a
 ///   lease, the guard falls back to `newest_epoch`.
 ///
@@ -98,7 +98,7 @@ pub struct ReadGuard {
 }
 
 impl ReadGuard {
-    /// Returns the epoch under which this process led the region when the guard was taken.
+    /// Returns the epoch under which this process owned the region when the guard was taken.
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
@@ -157,12 +157,12 @@ impl fmt::Debug for ReadGuard {
 /// The reason why a [`ReadGuard`] could not confirm a read.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NotConfirmed {
-    /// The region has had a leader under another epoch. Look up its route again and retry the read there.
+    /// The region has had a writer under another epoch. Look up its route again and retry the read there.
     #[error("region {region} has a newer writer: its storage is at epoch {newest}, not {epoch}")]
     Replaced {
         /// Id of the region that was read.
         region: RegionId,
-        /// The epoch under which this process led it when the read began.
+        /// The epoch under which this process owned it when the read began.
         epoch: Epoch,
         /// The region's newest epoch in the storage.
         newest: Epoch,
@@ -206,6 +206,9 @@ mod tests {
 
     #[async_trait]
     impl RegionServer for CountingStorage {
+        async fn open_for_writing(&self, _: &crate::OpenRequest) -> Result<(), RegionError> {
+            Ok(())
+        }
         async fn open(&self, _: RegionId, _: OpenOptions) -> Result<(), RegionError> {
             Ok(())
         }

@@ -1,22 +1,23 @@
 //! The lease of one region: a deadline for writes, compared with the clock on each use.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use metasrv_core::guard::Rule;
-use metasrv_core::guard::switch::{carried, holds};
+use metasrv_core::guard::{Rule, carried, holds};
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::lease::RegionLease;
 use metasrv_core::procedure::instruction::{HeldAs, OpenRegion};
 use metasrv_core::time::{BootTime, Clock};
 use metasrv_proto::admin::KeyRange;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::lease::common_lease::CommonLease;
 use crate::lease::key_samples::{KeySamples, Sampling, is_admitted};
 use crate::lease::read_guard::{EpochQueries, ReadGuard};
 use crate::lease::write_guard::{InFlightWrites, NotWritable, WriteGuard};
-use crate::region_server::{OpenAs, OpenOptions, RegionRole, RegionServer};
+use crate::open_mode::{OpenAs, OpenMode};
+use crate::region_server::{RegionRole, RegionServer};
 
 /// The maximum epoch. Stopping a region under it stops writes under all epochs.
 pub(crate) const EVERY_EPOCH: Epoch = Epoch(u64::MAX);
@@ -26,7 +27,7 @@ pub(crate) const EVERY_EPOCH: Epoch = Epoch(u64::MAX);
 #[derive(Debug)]
 pub struct RegionLeaseState {
     lease: RegionLease,
-    /// Whether the region is open as a leader or as a candidate.
+    /// Whether the region is open as a writer or as a candidate.
     kind: OpenAs,
     /// The region's key range under its current epoch. `None` outside a keyspace.
     range: Option<Arc<KeyRange>>,
@@ -74,7 +75,7 @@ pub struct RegionLeaseHandle {
 
 /// The initial state of a region's lease, including state left from an earlier time that it was open.
 pub(crate) struct LeaseInit {
-    pub(crate) options: OpenOptions,
+    pub(crate) options: OpenMode,
     pub(crate) range: Option<Arc<KeyRange>>,
     /// Version of the region set that first includes this region.
     pub(crate) version: u64,
@@ -118,7 +119,7 @@ impl RegionLeaseHandle {
             held_since: clock.now(),
             since_version: version,
             leased_individually: false,
-            notified_role: RegionRole::Follower,
+            notified_role: RegionRole::ReadOnly,
             watched: false,
             closed: false,
         };
@@ -143,10 +144,10 @@ impl RegionLeaseHandle {
         self.lock_state().lease.epoch()
     }
 
-    /// Returns the region's current epoch, and whether it is open as a leader or as a candidate.
-    pub(crate) fn options(&self) -> OpenOptions {
+    /// Returns the region's current epoch, and whether it is open as a writer or as a candidate.
+    pub(crate) fn mode(&self) -> OpenMode {
         let state = self.lock_state();
-        OpenOptions { epoch: state.lease.epoch(), kind: state.kind }
+        OpenMode { epoch: state.lease.epoch(), kind: state.kind }
     }
 
     /// Returns the region's role and epoch, as reported to metasrv.
@@ -154,8 +155,8 @@ impl RegionLeaseHandle {
         let state = self.lock_state();
         let role = match state.kind {
             OpenAs::Candidate => HeldAs::Candidate,
-            OpenAs::Leader if state.is_stopped() => HeldAs::Downgraded,
-            OpenAs::Leader => HeldAs::Leader,
+            OpenAs::Writer if state.is_stopped() => HeldAs::Downgraded,
+            OpenAs::Writer => HeldAs::Writer,
         };
         OpenRegion { role, epoch: state.lease.epoch() }
     }
@@ -234,7 +235,7 @@ impl RegionLeaseHandle {
     }
 
     /// Returns a guard for a read. Unlike a write guard, this also succeeds during a migration, when the region has no
-    /// other leader yet. If `storage_fences`, no lease confirms the read.
+    /// other writer yet. If `storage_fences`, no lease confirms the read.
     ///
     /// # Errors
     /// Returns [`NotWritable`] if the region is closed, is a candidate, or has not been writable since a
@@ -264,14 +265,14 @@ impl RegionLeaseHandle {
             OpenAs::Candidate => return Err(NotWritable::Candidate(region)),
             // A restore may have returned the keys to the take-over's source. This region's epoch in the
             // storage would not show that.
-            OpenAs::Leader
+            OpenAs::Writer
                 if state.took_over == Some(epoch) && state.until(&self.common_lease) == BootTime::ZERO =>
             {
                 return Err(NotWritable::NotLeased(region));
             }
-            // After writes were stopped, another process may lead the region before this lease expires.
-            OpenAs::Leader if storage_fences || state.is_stopped() => BootTime::ZERO,
-            OpenAs::Leader => state.granted_until(&self.common_lease),
+            // After writes were stopped, another process may own the region before this lease expires.
+            OpenAs::Writer if storage_fences || state.is_stopped() => BootTime::ZERO,
+            OpenAs::Writer => state.granted_until(&self.common_lease),
         };
         Ok(ReadGuard {
             region,
@@ -342,7 +343,7 @@ impl RegionLeaseHandle {
 
     /// Raises the region's epoch, which discards its lease. `version` is the region set's version after this
     /// change. Does nothing unless the new epoch is higher.
-    pub(crate) fn raise(&self, options: OpenOptions, range: Option<Arc<KeyRange>>, version: u64) {
+    pub(crate) fn raise(&self, options: OpenMode, range: Option<Arc<KeyRange>>, version: u64) {
         let mut state = self.lock_state();
         if options.epoch > state.lease.epoch() {
             state.range = range;
@@ -415,7 +416,7 @@ impl RegionLeaseHandle {
     }
 
     fn lock_state(&self) -> MutexGuard<'_, RegionLeaseState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 
@@ -442,12 +443,12 @@ impl RegionLeaseState {
     fn granted_until(&self, all: &CommonLease) -> BootTime {
         let own = self.lease.until();
         let covered =
-            !self.leased_individually && self.kind == OpenAs::Leader && all.covers(self.since_version);
+            !self.leased_individually && self.kind == OpenAs::Writer && all.covers(self.since_version);
         if covered { own.max(all.until()) } else { own }
     }
 
     fn may_write(&self, all: &CommonLease, now: BootTime) -> bool {
-        !self.closed && self.kind == OpenAs::Leader && !self.is_stopped() && self.is_leased(all, now)
+        !self.closed && self.kind == OpenAs::Writer && !self.is_stopped() && self.is_leased(all, now)
     }
 
     fn is_leased(&self, all: &CommonLease, now: BootTime) -> bool {
@@ -461,9 +462,9 @@ impl RegionLeaseState {
 
     fn role(&self, all: &CommonLease, now: BootTime) -> RegionRole {
         match self.kind {
-            OpenAs::Leader if self.is_stopped() => RegionRole::Downgrading,
-            OpenAs::Leader if self.may_write(all, now) => RegionRole::Leader,
-            OpenAs::Leader | OpenAs::Candidate => RegionRole::Follower,
+            OpenAs::Writer if self.is_stopped() => RegionRole::Stopped,
+            OpenAs::Writer if self.may_write(all, now) => RegionRole::Writer,
+            OpenAs::Writer | OpenAs::Candidate => RegionRole::ReadOnly,
         }
     }
 }

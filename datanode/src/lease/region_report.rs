@@ -328,9 +328,9 @@ fn summarize_set(open: &OpenRegions, sums: RegionUsage, complete: bool, closed: 
 
 fn to_wire_stat(region: RegionId, handle: &RegionLeaseHandle, stat: &RegionStat) -> meta::RegionStat {
     let role = match handle.role() {
-        RegionRole::Leader => meta::RegionRole::Leader,
-        RegionRole::Follower => meta::RegionRole::Follower,
-        RegionRole::Downgrading => meta::RegionRole::DowngradingLeader,
+        RegionRole::Writer => meta::RegionRole::Leader,
+        RegionRole::ReadOnly => meta::RegionRole::Follower,
+        RegionRole::Stopped => meta::RegionRole::DowngradingLeader,
     };
     let held = handle.reported_state();
     meta::RegionStat {

@@ -71,7 +71,7 @@ impl WriteGuard {
     #[doc(hidden)]
     pub fn extend(&mut self, mut later: WriteGuard) {
         self.until = later.until;
-        later._ticket.is_clone = metasrv_core::guard::Safeguard::RenewalEndsNoWrite.is_enabled();
+        later._ticket.is_clone = metasrv_core::guard::Rule::RenewalEndsNoWrite.is_enabled();
     }
 
     /// Checks that the guard has not expired. Call this after the write and before acknowledging it.

@@ -4,11 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use metasrv_core::id::RegionId;
 use metasrv_proto::admin;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -16,7 +16,6 @@ use crate::lease::calls::CallLog;
 use crate::lease::requests::{FailingRegion, MAX_ERROR_BYTES, RequestLog};
 use crate::lease::truncate_error;
 use crate::lease::write_progress::WriteProgress;
-use crate::mutex::lock;
 
 /// Number of equal results in a row on which metasrv acts.
 pub(crate) const DECISIVE_CHECKS: u32 = 5;
@@ -107,7 +106,7 @@ impl HealthTracker {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     #[cfg(feature = "internal")]
@@ -288,7 +287,7 @@ impl HealthTracker {
     pub(crate) fn report(&self, has_check: bool) -> Option<admin::WriteHealth> {
         let (is_ready, needs_keyspace) =
             (!self.awaits_readiness(), self.needs_keyspace.load(Ordering::Relaxed));
-        let calls = lock(&self.calls).as_ref().map(|calls| calls.report(is_ready));
+        let calls = self.calls.lock().as_ref().map(|calls| calls.report(is_ready));
         let state = self.state();
         let stuck = &state.progress.stuck;
         let checks = state.run.as_ref().map(|run| admin::StorageChecks {

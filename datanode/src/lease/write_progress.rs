@@ -3,10 +3,11 @@
 //! A write reads no clock for this. The first guard of a region adds the region to [`ActiveRegions`], and
 //! the sampler drops the region when it finds no guard. Idle regions therefore cost nothing.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use metasrv_core::id::RegionId;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::lease::write_guard::InFlightWrites;
@@ -24,11 +25,11 @@ pub(crate) struct ActiveRegions(Mutex<Vec<Weak<InFlightWrites>>>);
 
 impl ActiveRegions {
     pub(super) fn add(&self, writes: &Arc<InFlightWrites>) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(writes));
+        self.0.lock().push(Arc::downgrade(writes));
     }
 
     fn take(&self) -> Vec<Weak<InFlightWrites>> {
-        std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.0.lock())
     }
 }
 
@@ -106,7 +107,7 @@ mod tests {
         for _ in 0..3 {
             regions.iter().take(10).for_each(|writes| drop(guard(writes)));
         }
-        assert_eq!(active.0.lock().unwrap().len(), 10);
+        assert_eq!(active.0.lock().len(), 10);
         let _held = guard(&regions[3]);
         sampler.sample(&active, Instant::now());
         assert_eq!(sampler.watched.len(), 1);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use metasrv_core::id::{Epoch, RegionId};
-use metasrv_core::served::Served;
+use metasrv_core::served::DurableState;
 
 use super::{Claim, KeyRange, Result};
 
@@ -153,7 +153,7 @@ pub struct LogPage {
     pub entries: Vec<LogEntry>,
     /// The region's [`stored_state`](super::Serials::stored_state), or `None` if the store has no serials. A follower
     /// serves no state that is older than one that it has seen.
-    pub stored_state: Option<Served>,
+    pub stored_state: Option<DurableState>,
 }
 
 impl LogPage {

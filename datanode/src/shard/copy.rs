@@ -4,12 +4,13 @@
 //! effect: the state is discarded, and loaded again.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
 use metasrv_core::id::{Epoch, RegionId};
-use metasrv_core::served::Served;
+use metasrv_core::served::DurableState;
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -77,7 +78,7 @@ pub(super) struct RegionCopy<S: Shard> {
     load: Mutex<Option<Load<S>>>,
     renewed_at: Mutex<Option<Instant>>,
     /// The newest state that the store has shown. It outlasts the loads, so that none brings back an older one.
-    newest: Mutex<Served>,
+    newest: Mutex<DurableState>,
 }
 
 impl<S: Shard> Drop for RegionCopy<S> {
@@ -103,11 +104,11 @@ impl<S: Shard> RegionCopy<S> {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Option<Loaded<S>>> {
-        self.loaded.read().unwrap_or_else(PoisonError::into_inner)
+        self.loaded.read()
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, Option<Loaded<S>>> {
-        self.loaded.write().unwrap_or_else(PoisonError::into_inner)
+        self.loaded.write()
     }
 
     pub fn has_state(&self) -> bool {

@@ -21,8 +21,8 @@ pub(super) const OUTCOME: &str = "metasrv-outcome";
 pub const RETRY: &str = "retry";
 pub(super) const UNKNOWN: &str = "unknown";
 
-/// The beginning of the message of an [`Error::Retry`] that refuses a write under overload. A new variant would
-/// not reach programs that match `Retry`.
+/// The beginning of the message of an [`Error::Retry`] that refuses a write under overload. A response carries
+/// only that message to the node that has forwarded the write.
 const OVERLOADED: &str = "overloaded: ";
 
 /// The texts that a client gets instead of those that may come from the store.

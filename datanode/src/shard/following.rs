@@ -1,11 +1,12 @@
 //! The life of a node's read-only copies: opening, following, promotion and demotion.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use metasrv_core::id::{Epoch, RegionId};
+use parking_lot::RwLock;
 use tokio::time::{sleep, timeout};
 
 use super::copy::{Log, Progress, RegionCopy};
@@ -13,7 +14,8 @@ use super::error::within;
 use super::metrics::ReloadCause;
 use super::server::Server;
 use super::{Claim, Error, KeyRange, Result, Shard, Store as _};
-use crate::{FollowOutcome, Following, OpenAs, RegionError};
+use crate::open_mode::OpenAs;
+use crate::{FollowOutcome, Following, RegionError};
 
 /// Time for which opening a candidate waits for its load. metasrv undoes a migration after two minutes, so a
 /// slower load continues in the background, and the promotion waits for it.
@@ -40,13 +42,13 @@ impl<S: Shard> Copies<S> {
     }
 
     fn get(&self, region: RegionId) -> Option<Arc<RegionCopy<S>>> {
-        self.by_id.read().unwrap_or_else(PoisonError::into_inner).get(&region).cloned()
+        self.by_id.read().get(&region).cloned()
     }
 
     /// Returns the follower that has `key`.
     pub fn find(&self, key: &[u8]) -> Option<(RegionId, Arc<RegionCopy<S>>)> {
         let region = {
-            let by_start = self.by_start.read().unwrap_or_else(PoisonError::into_inner);
+            let by_start = self.by_start.read();
             let place = by_start.values().next()?.0.place(key).into_owned();
             let (_, (range, region)) = by_start.range(..=place).next_back()?;
             range.has_key(key).then_some(*region)?
@@ -56,18 +58,18 @@ impl<S: Shard> Copies<S> {
 
     fn insert(&self, region: RegionId, copy: RegionCopy<S>) -> Arc<RegionCopy<S>> {
         let copy = Arc::new(copy);
-        self.by_id.write().unwrap_or_else(PoisonError::into_inner).insert(region, Arc::clone(&copy));
+        self.by_id.write().insert(region, Arc::clone(&copy));
         copy
     }
 
     pub fn remove(&self, region: RegionId) -> Option<Arc<RegionCopy<S>>> {
-        let removed = self.by_id.write().unwrap_or_else(PoisonError::into_inner).remove(&region)?;
-        self.by_start.write().unwrap_or_else(PoisonError::into_inner).retain(|_, (_, id)| *id != region);
+        let removed = self.by_id.write().remove(&region)?;
+        self.by_start.write().retain(|_, (_, id)| *id != region);
         Some(removed)
     }
 
     fn index(&self, region: RegionId, range: &KeyRange) {
-        let mut by_start = self.by_start.write().unwrap_or_else(PoisonError::into_inner);
+        let mut by_start = self.by_start.write();
         if by_start.get(&range.start).is_none_or(|(indexed, id)| indexed != range || *id != region) {
             by_start.retain(|_, (_, id)| *id != region);
             by_start.insert(range.start.clone(), (range.clone(), region));
@@ -156,7 +158,7 @@ impl<S: Shard> Server<S> {
 
     fn is_migration_target(&self, region: RegionId) -> bool {
         let open = self.keeper.get().and_then(Weak::upgrade).and_then(|keeper| keeper.region(region));
-        open.is_some_and(|open| open.options().kind == OpenAs::Candidate)
+        open.is_some_and(|open| open.mode().kind == OpenAs::Candidate)
     }
 
     async fn follow_log(&self, region: RegionId, epoch: Epoch, range: &KeyRange) -> Result<FollowOutcome> {

@@ -14,12 +14,12 @@
 //! ```
 
 pub(crate) mod body;
-pub(crate) mod budget;
 mod buffer;
 pub(crate) mod client;
 pub(crate) mod connection;
 pub(crate) mod headers;
 pub(crate) mod listener;
+pub(crate) mod meter;
 pub(crate) mod relay;
 pub(crate) mod stream;
 

@@ -3,12 +3,13 @@
 use std::fmt::Display;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use metasrv_client::MetaClient;
 use metasrv_core::id::RegionId;
 use metasrv_core::time::Clock;
+use parking_lot::Mutex;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -23,7 +24,6 @@ use super::server::Server;
 use super::{Error, NodeOptions, Result, Shard, Store as _};
 use crate::heartbeat::storage_offers::Rejection;
 use crate::lease::write_health::DECISIVE_CHECKS;
-use crate::mutex::lock;
 use crate::{
     FollowerStatus, HeartbeatTask, HeartbeatTaskOptions, NotAdmitted, RegionAliveKeeper, SystemClock,
     TaskEnd, WriteGuard, WriteHealth,
@@ -296,7 +296,7 @@ impl<S: Shard> Shared<S> {
             _ if concealed == *error => {}
             // During an outage, each request fails many times.
             Error::Retry(_) => {
-                let logged_at = &mut *lock(&self.retry_logged_at);
+                let logged_at = &mut *self.retry_logged_at.lock();
                 if logged_at.is_none_or(|at| at.elapsed() >= RETRY_LOG_INTERVAL) {
                     *logged_at = Some(Instant::now());
                     tracing::warn!(%region, %error, "a request failed without effect");

@@ -1,9 +1,10 @@
 //! The state of one region under one epoch.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex as StdMutex, MutexGuard, PoisonError, RwLock};
 
+use parking_lot::{Mutex as StdMutex, MutexGuard, RwLock};
 use tokio::sync::{Mutex, watch};
 
 use super::blocking::free_state;
@@ -11,7 +12,7 @@ use super::metrics::ReloadCause;
 use super::queue::WriteQueue;
 use super::{Claim, Error, KeyRange, Result, Serial, Shard};
 use crate::lease::write_guard::WriteTicket;
-use crate::{RegionStat, Served};
+use crate::{DurableState, RegionStat};
 
 /// A region that this node has opened for writing. Each epoch gets a new instance, so a state carries over
 /// only through the change log.
@@ -71,12 +72,12 @@ impl<S: Shard> Region<S> {
     /// Returns the state. The caller must hold `write_lock`, and drop the result before it calls
     /// [`Region::apply`].
     pub fn state(&self) -> Option<Arc<S>> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.state.read().clone()
     }
 
     /// Calls `view` with the state, or with `None` if the state must be loaded first.
     pub fn with_state<T>(&self, view: impl FnOnce(Option<&S>) -> T) -> T {
-        view(self.state.read().unwrap_or_else(PoisonError::into_inner).as_deref())
+        view(self.state.read().as_deref())
     }
 
     pub fn has_state(&self) -> bool {
@@ -88,14 +89,14 @@ impl<S: Shard> Region<S> {
         if let Ok(bytes) = catch_unwind(AssertUnwindSafe(|| state.approximate_bytes())) {
             self.bytes.store(bytes, Ordering::Relaxed);
         }
-        *self.state.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(state));
+        *self.state.write() = Some(Arc::new(state));
         self.pending_reload().stall = None;
     }
 
     /// Drops the state, so that it is loaded before the next request. Needs no write lock: a running write has
     /// checked the store itself, and its change is then not applied.
     pub fn discard_state(&self, cause: ReloadCause) {
-        let mut slot = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = self.state.write();
         let Some(state) = slot.take() else { return };
         self.note_discard(cause);
         drop(slot);
@@ -109,7 +110,7 @@ impl<S: Shard> Region<S> {
     }
 
     fn pending_reload(&self) -> MutexGuard<'_, PendingReload> {
-        self.reload.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reload.lock()
     }
 
     pub fn set_reload_cause(&self, cause: ReloadCause) {
@@ -133,8 +134,8 @@ impl<S: Shard> Region<S> {
     }
 
     /// Returns the state that the store must have from now on.
-    pub fn served(&self) -> Served {
-        Served::new(self.claim.epoch, self.serial())
+    pub fn served(&self) -> DurableState {
+        DurableState::new(self.claim.epoch, self.serial())
     }
 
     /// Records the serial of a successful commit, and returns the previous one. The caller must hold `write_lock`.
@@ -170,13 +171,13 @@ impl<S: Shard> Region<S> {
 
     /// Removes the state and returns it. The caller must hold `write_lock`.
     pub fn take_state(&self) -> Option<S> {
-        let state = self.state.write().unwrap_or_else(PoisonError::into_inner).take();
+        let state = self.state.write().take();
         state.and_then(Arc::into_inner)
     }
 
     /// Applies a committed change. A panic may leave half a change, so it discards the state.
     pub fn apply(&self, change: S::Change) {
-        let mut slot = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = self.state.write();
         let Some(mut shared) = slot.take() else { return };
         let Some(state) = Arc::get_mut(&mut shared) else { return };
         let applied = catch_unwind(AssertUnwindSafe(|| {

@@ -11,14 +11,14 @@ use metasrv_core::id::RegionId;
 use super::error::within;
 use super::server::Server;
 use super::{Result, Shard, Store as _};
-use crate::{OpenRequest, RegionError, Served};
+use crate::{DurableState, OpenRequest, RegionError};
 
 /// Time for which a migration waits to compare its source with the store. A source that cannot reach the store must
 /// still be able to hand its regions over.
 const HAND_OVER_WAIT: Duration = Duration::from_millis(100);
 
 /// Returns the states that the store must have before `request` may open its region.
-pub(super) fn required_by(request: &OpenRequest) -> Vec<(RegionId, Served)> {
+pub(super) fn required_by(request: &OpenRequest) -> Vec<(RegionId, DurableState)> {
     if request.loss_accepted || request.range.is_none() {
         return Vec::new();
     }
@@ -36,7 +36,7 @@ impl<S: Shard> Server<S> {
     /// Describes the first of the `required` states that the store lacks.
     pub(super) async fn find_rewind(
         &self,
-        required: &[(RegionId, Served)],
+        required: &[(RegionId, DurableState)],
         limit: Duration,
     ) -> Result<Option<String>> {
         let Some(serials) = self.store.serials() else { return Ok(None) };
@@ -44,8 +44,10 @@ impl<S: Shard> Server<S> {
             let stored = within(limit, "reading the stored serial", serials.stored_state(region)).await?;
             if served.is_missing_from(stored) {
                 let found = match stored {
-                    _ if stored == Served::default() => "no commit of it".to_owned(),
-                    Served { epoch, position, .. } => format!("only commit {position} of epoch {epoch}"),
+                    _ if stored == DurableState::default() => "no commit of it".to_owned(),
+                    DurableState { epoch, position, .. } => {
+                        format!("only commit {position} of epoch {epoch}")
+                    }
                 };
                 return Ok(Some(format!(
                     "region {region} has served commit {} of epoch {}, but the store has {found}",

@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use metasrv_core::id::{Epoch, RegionId};
-use metasrv_core::served::Served;
+use metasrv_core::served::DurableState;
 
 use super::{Claim, KeyRange, Result};
 
@@ -43,7 +43,7 @@ pub trait Serials<Tx>: Send + Sync {
     /// [`Error::Retry`](super::Error::Retry) if a state is missing. Otherwise as for `renew_serial`.
     async fn renew_serial_above(
         &self,
-        _required: &[(RegionId, Served)],
+        _required: &[(RegionId, DurableState)],
         claim: Claim,
         keyspace: &str,
         range: &KeyRange,
@@ -78,7 +78,7 @@ pub trait Serials<Tx>: Send + Sync {
     ///
     /// # Errors
     /// The store is unavailable. A replica that may lag counts as unavailable.
-    async fn stored_state(&self, region: RegionId) -> Result<Served>;
+    async fn stored_state(&self, region: RegionId) -> Result<DurableState>;
 
     /// Returns whether a rewound region continues at once from the store's rows, without the acknowledged writes
     /// that they lack. The default is `false`.

@@ -2,12 +2,13 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::served::SERVER_INSTANCE_PREFIX;
+use parking_lot::RwLock;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -20,8 +21,8 @@ use super::region::Region;
 use super::rewinds::required_by;
 use super::{Claim, Error, KeyRange, KeyspaceKind, NodeOptions, Result, Serial, Serials, Shard, Store};
 use crate::{
-    Abilities, Following, OpenAs, OpenOptions, OpenRequest, Position, Progress, RegionAliveKeeper,
-    RegionError, RegionRole, RegionServer, RegionStat, Served, Storage, StorageCheck,
+    Abilities, DurableState, Following, OpenOptions, OpenRequest, Position, Progress, RegionAliveKeeper,
+    RegionError, RegionRole, RegionServer, RegionStat, Storage, StorageCheck,
 };
 
 /// Time limit for each commit that claims a region when it is opened.
@@ -76,11 +77,11 @@ impl<S: Shard> Server<S> {
     }
 
     pub(super) fn region(&self, id: RegionId) -> Option<Arc<Region<S>>> {
-        self.regions.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
+        self.regions.read().get(&id).cloned()
     }
 
     pub(super) fn regions(&self) -> Vec<Arc<Region<S>>> {
-        self.regions.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+        self.regions.read().values().cloned().collect()
     }
 
     /// Loads a region's state in a fenced transaction. Returns `None` if the store was rewound or repaired since it
@@ -121,7 +122,7 @@ impl<S: Shard> Server<S> {
         &self,
         claim: Claim,
         range: &KeyRange,
-        required: &[(RegionId, Served)],
+        required: &[(RegionId, DurableState)],
         limit: Duration,
     ) -> Result<(u64, Serial)> {
         let Some(serials) = self.store.serials() else { return Ok((0, Serial::NONE)) };
@@ -194,7 +195,7 @@ impl<S: Shard> Server<S> {
     }
 
     pub(super) fn remove(&self, id: RegionId) -> Option<Arc<Region<S>>> {
-        let removed = self.regions.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
+        let removed = self.regions.write().remove(&id);
         removed.inspect(|region| region.close())
     }
 }
@@ -216,9 +217,6 @@ pub(super) async fn load_state<S: Shard>(
 #[async_trait]
 impl<S: Shard> RegionServer for Server<S> {
     async fn open(&self, region: RegionId, options: OpenOptions) -> Result<(), RegionError> {
-        if options.kind == OpenAs::Leader {
-            return self.open_for_writing(&OpenRequest::new(region, options.epoch)).await;
-        }
         self.demote(region).await;
         // Probe the store when opening a candidate, so that a migration to a node without store access fails
         // while the current owner still writes.
@@ -263,7 +261,7 @@ impl<S: Shard> RegionServer for Server<S> {
         if let Some(state) = state {
             region.set_state(state);
         }
-        self.regions.write().unwrap_or_else(PoisonError::into_inner).insert(request.region, Arc::new(region));
+        self.regions.write().insert(request.region, Arc::new(region));
         Ok(())
     }
 
@@ -323,7 +321,7 @@ impl<S: Shard> RegionServer for Server<S> {
 }
 
 impl<S: Shard> Progress for Server<S> {
-    fn served(&self) -> Vec<(RegionId, Served)> {
+    fn served(&self) -> Vec<(RegionId, DurableState)> {
         self.regions().iter().map(|region| (region.claim.region, region.served())).collect()
     }
 }

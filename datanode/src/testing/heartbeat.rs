@@ -7,8 +7,8 @@ use metasrv_core::id::{Epoch, Incarnation, NodeId, RegionId};
 use metasrv_core::incarnation::{AdmissionStatus, Holder, Holds};
 use metasrv_core::node_regions::{self, NodeRegions};
 use metasrv_core::opening::Openings;
-use metasrv_core::procedure::instruction::{HeldAs, OpenRegion, RegionLeader};
-use metasrv_core::served::Served;
+use metasrv_core::procedure::instruction::{HeldAs, OpenRegion, RegionWriter};
+use metasrv_core::served::DurableState;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::instruction::Action;
 use metasrv_proto::admin::{
@@ -185,7 +185,7 @@ impl Leader {
         node.reported_at = (!response.list_regions).then_some(self.now);
         for report in &request.served {
             let (region, state) =
-                (RegionId(report.region_id), Served::new(Epoch(report.epoch), report.position));
+                (RegionId(report.region_id), DurableState::new(Epoch(report.epoch), report.position));
             if self.regions.get(&region).is_some_and(|it| (it.led.node, it.led.epoch) == (id, state.epoch)) {
                 self.served.insert(region, state);
             }
@@ -252,7 +252,7 @@ impl Leader {
 
     fn raise_above(&mut self, node: NodeId, region: RegionId, epoch: Epoch) {
         if self.regions.get(&region).is_some_and(|it| it.led.node == node && it.led.epoch <= epoch) {
-            self.reroute(region, RegionLeader { node, epoch: epoch.next() });
+            self.reroute(region, RegionWriter { node, epoch: epoch.next() });
         }
     }
 
@@ -334,7 +334,7 @@ fn region_from_stat(stat: &RegionStat) -> OpenRegion {
     let role = match stat.role() {
         _ if stat.candidate => HeldAs::Candidate,
         RegionRole::DowngradingLeader => HeldAs::Downgraded,
-        _ => HeldAs::Leader,
+        _ => HeldAs::Writer,
     };
     OpenRegion { role, epoch: Epoch(stat.epoch) }
 }

@@ -9,7 +9,7 @@ use metasrv_core::failover::{Evidence, Release, release};
 use metasrv_core::id::{Epoch, NodeId, RegionId};
 use metasrv_core::keyspace;
 use metasrv_core::placement::{Candidate, Group, Needs, Placer, Reach, SchedulingState};
-use metasrv_core::procedure::instruction::RegionLeader;
+use metasrv_core::procedure::instruction::RegionWriter;
 use metasrv_core::procedure::migrate::End;
 use metasrv_core::time::BootTime;
 use metasrv_core::timing::Timing;
@@ -18,7 +18,7 @@ use tokio::sync::watch;
 
 use super::heartbeat::{Lease, Link, Node};
 use super::migration::TestMigration;
-use crate::Served;
+use crate::DurableState;
 
 /// Interval between two iterations of the leader's control loop.
 pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(20);
@@ -26,7 +26,7 @@ pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(20);
 /// The route and placement constraints of one region.
 #[derive(Clone)]
 pub(super) struct Region {
-    pub led: RegionLeader,
+    pub led: RegionWriter,
     pub range: Option<KeyRange>,
     pub takes_over: Option<RegionPart>,
     /// Id of the storage that holds the region's data.
@@ -53,7 +53,7 @@ pub(super) struct Leader {
     /// Revision of the routing table, incremented by each route change.
     pub revision: watch::Sender<u64>,
     /// The newest state that each region has served.
-    pub served: BTreeMap<RegionId, Served>,
+    pub served: BTreeMap<RegionId, DurableState>,
     links: BTreeMap<NodeId, Link>,
     last_region: u64,
     last_id: u64,
@@ -93,7 +93,7 @@ impl Leader {
 
     /// Advances migrations, and reassigns regions that were given up or whose nodes are lost or leaving.
     pub fn tick(&mut self) {
-        self.listening.tick(self.now);
+        self.listening.tick(false, self.now);
         self.advance_migrations();
         let gives_away = |node: &&Node| self.is_lost(node) || node.is_leaving || !node.given_up.is_empty();
         let regions: Vec<RegionId> =
@@ -111,7 +111,7 @@ impl Leader {
         let to = self.successor(region).or(is_given_up.then_some(region.led.node))?;
         if self.is_lost(node) || is_given_up {
             if self.free_at(id)? <= self.now {
-                self.reroute(id, RegionLeader { node: to, epoch: region.led.epoch.next() });
+                self.reroute(id, RegionWriter { node: to, epoch: region.led.epoch.next() });
             }
         } else if node.is_leaving {
             self.migrate(id, to).ok()?;
@@ -225,7 +225,7 @@ impl Leader {
             let needs = Needs::new("", keyspace, range.is_some(), &[]);
             let node = placer.place_in_group(&mut Group::new(), None, needs)?;
             let storage = self.nodes.get(&node)?.storage.id.clone();
-            let (led, keyspace) = (RegionLeader { node, epoch: Epoch(1) }, keyspace.to_owned());
+            let (led, keyspace) = (RegionWriter { node, epoch: Epoch(1) }, keyspace.to_owned());
             Some(self.add(Region {
                 led,
                 range,
@@ -252,7 +252,7 @@ impl Leader {
                  hash must be inside the region"
             ));
         }
-        let led = RegionLeader { epoch: keyspace::split_epoch(region.led.epoch), ..region.led };
+        let led = RegionWriter { epoch: keyspace::split_epoch(region.led.epoch), ..region.led };
         let right = Some(KeyRange { start: at.clone(), ..range.clone() });
         let part = RegionPart { region_id: id.0, epoch: led.epoch.0, range: right.clone() };
         self.commit(
@@ -275,7 +275,7 @@ impl Leader {
         if kept.led.node != gone.led.node {
             return Err(format!("move region {right} to datanode {} first", kept.led.node));
         }
-        let led = RegionLeader { epoch: keyspace::merged_epoch(kept.led.epoch, gone.led.epoch), ..kept.led };
+        let led = RegionWriter { epoch: keyspace::merged_epoch(kept.led.epoch, gone.led.epoch), ..kept.led };
         let takes_over = Some(RegionPart { region_id: right.0, epoch: led.epoch.0, range: gone.range });
         self.commit(right, None);
         self.commit(
@@ -303,15 +303,15 @@ impl Leader {
     /// Gives up all served states, and opens each region again under a higher epoch. Returns the regions.
     pub fn recover(&mut self) -> Vec<RegionId> {
         self.served.clear();
-        let routes: Vec<(RegionId, RegionLeader)> =
+        let routes: Vec<(RegionId, RegionWriter)> =
             self.regions.iter().map(|(id, it)| (*id, it.led)).collect();
         for (id, led) in &routes {
-            self.reroute(*id, RegionLeader { epoch: led.epoch.next(), ..*led });
+            self.reroute(*id, RegionWriter { epoch: led.epoch.next(), ..*led });
         }
         routes.into_iter().map(|(id, _)| id).collect()
     }
 
-    pub fn reroute(&mut self, id: RegionId, led: RegionLeader) {
+    pub fn reroute(&mut self, id: RegionId, led: RegionWriter) {
         let Some(mut region) = self.regions.get(&id).cloned() else { return };
         if region.followers.remove(&led.node) {
             region.followers.insert(region.led.node);

@@ -1,7 +1,7 @@
 //! The gRPC services of the test metasrv, served over in-memory connections.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -16,6 +16,7 @@ use metasrv_proto::admin::routes_server::{Routes, RoutesServer};
 use metasrv_proto::admin::supervisor_server::{Supervisor, SupervisorServer};
 use metasrv_proto::meta::heartbeat_server::{Heartbeat, HeartbeatServer};
 use metasrv_proto::meta::{AskLeaderRequest, AskLeaderResponse, HeartbeatRequest, HeartbeatResponse, Peer};
+use parking_lot::Mutex;
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -63,7 +64,7 @@ impl Shared {
     }
 
     pub fn with<T>(&self, work: impl FnOnce(&mut Leader) -> T) -> T {
-        let mut leader = self.leader.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut leader = self.leader.lock();
         leader.now = self.clock.now();
         work(&mut leader)
     }

@@ -1,9 +1,11 @@
 //! Tests that the public API of `TestMetasrv` can inject each fault, and that the results match the real
 //! server's behavior.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::TestMetasrv;
 use crate::client::{FrontendOptions, FrontendTask};
@@ -22,19 +24,24 @@ struct Recorder {
 
 impl Recorder {
     fn note(&self, call: String) -> Result<(), RegionError> {
-        self.calls.lock().unwrap().push(call);
+        self.calls.lock().push(call);
         if self.is_broken.load(Ordering::SeqCst) { Err(RegionError::new("the disk is gone")) } else { Ok(()) }
     }
 
     fn take(&self) -> Vec<String> {
-        std::mem::take(&mut self.calls.lock().unwrap())
+        std::mem::take(&mut self.calls.lock())
     }
 }
 
 #[async_trait]
 impl RegionServer for Recorder {
     async fn open(&self, _: RegionId, options: OpenOptions) -> Result<(), RegionError> {
-        self.note(format!("open {:?} {}", options.kind, options.epoch))
+        self.note(format!("open {}", options.epoch))
+    }
+    async fn open_for_writing(&self, request: &crate::OpenRequest) -> Result<(), RegionError> {
+        self.note(format!("write {}", request.epoch))?;
+        let Some(part) = &request.take_over else { return Ok(()) };
+        self.note(format!("{} takes over {}", request.region, part.from))
     }
     async fn close(&self, _: RegionId) -> Result<(), RegionError> {
         self.note("close".to_owned())
@@ -43,14 +50,15 @@ impl RegionServer for Recorder {
     async fn flush(&self, _: RegionId) -> Result<(), RegionError> {
         self.note("flush".to_owned())
     }
-    async fn downgrade(&self, _: RegionId, _: Epoch) -> Result<u64, RegionError> {
-        self.note("stop".to_owned()).map(|()| 42)
+    async fn end_writes(&self, _: RegionId, _: Epoch) -> Result<Option<crate::Position>, RegionError> {
+        self.note("stop".to_owned()).map(|()| crate::Position::new(42))
     }
-    async fn catch_up(&self, _: RegionId, to: u64) -> Result<u64, RegionError> {
-        self.note(format!("read {to}")).map(|()| to)
-    }
-    async fn take_over(&self, region: RegionId, _: Epoch, part: &RegionPart) -> Result<(), RegionError> {
-        self.note(format!("{region} takes over {}", part.from))
+    async fn read_up_to(
+        &self,
+        _: RegionId,
+        to: Option<crate::Position>,
+    ) -> Result<Option<crate::Position>, RegionError> {
+        self.note(format!("read {}", to.map_or(0, crate::Position::get))).map(|()| to)
     }
     fn stats(&self) -> Vec<RegionStat> {
         Vec::new()
@@ -72,7 +80,7 @@ async fn cluster() -> (TestMetasrv, [HeartbeatTask; 2], [Arc<Recorder>; 2], Regi
     let first = metasrv.datanode(1, servers[0].clone()).await.unwrap();
     let second = metasrv.datanode(2, servers[1].clone()).await.unwrap();
     let region = metasrv.create_regions(1).await.unwrap()[0];
-    assert_eq!(servers[0].take(), ["open Leader 1"]);
+    assert_eq!(servers[0].take(), ["write 1"]);
     (metasrv, [first, second], servers, region)
 }
 
@@ -124,7 +132,7 @@ async fn a_migration_repeats_the_step_whose_reply_was_lost() {
     metasrv.lose_replies(1, 1);
     metasrv.move_region(region, 2).await.unwrap();
     assert_eq!(servers[0].take(), ["flush", "flush", "stop", "close"]);
-    assert_eq!(servers[1].take(), ["open Candidate 1", "read 42", "open Leader 2"]);
+    assert_eq!(servers[1].take(), ["open 1", "read 42", "write 2"]);
     assert_eq!(writers(&nodes, region), [false, true]);
 }
 

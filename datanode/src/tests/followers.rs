@@ -22,7 +22,8 @@ use tokio::time::{Instant, sleep};
 
 use self::leader::Rig;
 use self::server::{CopyServer, Script};
-use crate::{FollowOutcome, NotFollowing, OpenAs, OpenOptions, RegionError};
+use crate::open_mode::{OpenAs, OpenMode};
+use crate::{FollowOutcome, NotFollowing, RegionError};
 
 const MILLI: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);

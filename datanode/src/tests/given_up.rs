@@ -60,6 +60,6 @@ async fn an_accepted_loss_is_told_before_the_region_is_opened() {
         push(&stream, 1, id, 1, action).await;
         expect_success(&mut stream, id).await;
     }
-    assert_eq!(*node.server.lost.lock().unwrap(), [(7, 2)]);
+    assert_eq!(*node.server.lost.lock(), [(7, 2)]);
     assert_eq!(node.server.open_regions(), [(3, 5), (7, 2)]);
 }

@@ -86,7 +86,7 @@ async fn regions_that_hang_hold_up_no_others() {
     const HANG: u64 = 20;
     let mut bench = Bench::new();
     let gate = Arc::new(Semaphore::new(0));
-    *bench.server.slow.lock().unwrap() = (1..=HANG).map(|region| (region, Arc::clone(&gate))).collect();
+    *bench.server.slow.lock() = (1..=HANG).map(|region| (region, Arc::clone(&gate))).collect();
     let began = Instant::now();
     let regions: Vec<_> = (1..=HANG + 10).map(|region| (region, 1)).collect();
     bench.push(1, open(&regions));
@@ -109,5 +109,5 @@ async fn regions_that_hang_hold_up_no_others() {
     gate.add_permits(20);
     assert_eq!(bench.reply().await, (4, vec![(1, String::new())]), "it went on");
     assert!(bench.keeper.region(RegionId(1)).is_some());
-    assert_eq!(bench.server.begun.lock().unwrap().iter().filter(|region| **region == 1).count(), 1);
+    assert_eq!(bench.server.begun.lock().iter().filter(|region| **region == 1).count(), 1);
 }

@@ -123,7 +123,7 @@ async fn what_is_older_than_what_was_seen_is_refused() {
     let mut node = Node::start(|_| {}).await;
     let mut stream = node.fake.stream().await;
     stream.welcome(4).await;
-    node.server.refused.lock().unwrap().push(6);
+    node.server.refused.lock().push(6);
     push(&stream, 4, 21, 4, open(&[(3, 5), (6, 1)])).await;
     let outcomes = reply(&mut stream, 21).await;
     assert_eq!(outcomes[0], (3, 5, String::new()));
@@ -141,7 +141,7 @@ async fn what_is_older_than_what_was_seen_is_refused() {
     let flush = instruction::Action::FlushRegions(FlushRegions { regions: targets(&[(3, 5)]) });
     push(&stream, 4, 25, 4, flush).await;
     assert_eq!(reply(&mut stream, 25).await, [(3, 5, String::new())]);
-    assert_eq!(*node.server.flushed.lock().unwrap(), [3]);
+    assert_eq!(*node.server.flushed.lock(), [3]);
 }
 
 /// Checks that a region listed as closeable is closed, unless it was opened after the request that the

@@ -102,15 +102,11 @@ async fn a_downgraded_region_waits_for_its_writes_and_refuses_its_epoch_for_good
         matches!(keeper.write_guard(REGION), Err(NotWritable::Downgraded(REGION)))
     })
     .await;
-    assert_eq!(
-        *node.server.flushed.lock().unwrap(),
-        Vec::<u64>::new(),
-        "a write is under way: nothing is final yet"
-    );
+    assert_eq!(*node.server.flushed.lock(), Vec::<u64>::new(), "a write is under way: nothing is final yet");
     assert_eq!(guard.check(), Ok(()));
     drop(guard);
     assert_eq!(expect_success(&mut stream, 2).await.epoch, 5);
-    assert_eq!(*node.server.flushed.lock().unwrap(), [3]);
+    assert_eq!(*node.server.flushed.lock(), [3]);
     let (after, reported) = loop {
         let (request, stat) = stat(&mut stream).await;
         if stat.role() == RegionRole::DowngradingLeader {
@@ -255,7 +251,7 @@ async fn a_candidate_catches_up_and_is_upgraded() {
 async fn what_a_region_without_a_writer_waits_for_overtakes_slow_openings() {
     let (node, mut stream, _) = start_leader().await;
     let gate = Arc::new(Semaphore::new(0));
-    *node.server.slow.lock().unwrap() = [9, 10].map(|region| (region, Arc::clone(&gate))).into();
+    *node.server.slow.lock() = [9, 10].map(|region| (region, Arc::clone(&gate))).into();
     push(&stream, 1, 2, 1, open(&[(9, 1)])).await;
     push(&stream, 1, 3, 1, open(&[(10, 1)])).await;
     push(&stream, 1, 4, 1, downgrade(3, 5)).await;
@@ -289,7 +285,7 @@ async fn an_instruction_for_another_process_is_refused() {
 async fn a_storage_that_refuses_says_which_epoch_it_has_seen() {
     let mut node = Node::start(|_| {}).await;
     let (_, mut stream) = node.stream().await;
-    *node.server.storage.lock().unwrap() = Epoch(9);
+    *node.server.storage.lock() = Epoch(9);
     push(&stream, 1, 1, 1, open(&[(3, 5)])).await;
     let refused = outcome(&mut stream, 1).await;
     assert_eq!((refused.storage_epoch, refused.epoch, refused.error.as_str()), (9, 0, "fenced"));

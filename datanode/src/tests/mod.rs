@@ -12,7 +12,7 @@ mod stream;
 mod write_health;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -20,6 +20,7 @@ use metasrv_client::{MetaClient, MetaClientConfig};
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_fakes::replica::{FakeMetasrv, FakeStream, renewal};
 use metasrv_proto::meta::{HeartbeatRequest, Role};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::abilities::Abilities;
@@ -47,43 +48,45 @@ pub(crate) struct MemoryRegionServer {
 
 impl MemoryRegionServer {
     fn open_regions(&self) -> Vec<(u64, u64)> {
-        self.open.lock().unwrap().iter().map(|(region, epoch)| (region.0, epoch.0)).collect()
+        self.open.lock().iter().map(|(region, epoch)| (region.0, epoch.0)).collect()
     }
 }
 
 #[async_trait]
 impl RegionServer for MemoryRegionServer {
     async fn open(&self, region: RegionId, options: OpenOptions) -> Result<(), RegionError> {
-        if self.refused.lock().unwrap().contains(&region.0) {
+        if self.refused.lock().contains(&region.0) {
             return Err(RegionError::new("its disk is gone"));
         }
-        let storage = *self.storage.lock().unwrap();
+        let storage = *self.storage.lock();
         if options.epoch < storage {
-            return Err(RegionError { message: "fenced".to_owned(), storage_epoch: Some(storage) });
+            return Err(RegionError::new("fenced").with_storage_epoch(Some(storage)));
         }
-        self.begun.lock().unwrap().push(region.0);
-        let slow = self.slow.lock().unwrap().get(&region.0).cloned();
+        self.begun.lock().push(region.0);
+        let slow = self.slow.lock().get(&region.0).cloned();
         if let Some(slow) = slow {
             slow.acquire().await.unwrap().forget();
         }
-        self.open.lock().unwrap().insert(region, options.epoch);
+        self.open.lock().insert(region, options.epoch);
         Ok(())
     }
 
-    async fn accept_loss(&self, region: RegionId, epoch: Epoch) -> Result<(), RegionError> {
-        self.lost.lock().unwrap().push((region.0, epoch.0));
-        Ok(())
+    async fn open_for_writing(&self, request: &crate::OpenRequest) -> Result<(), RegionError> {
+        if request.loss_accepted {
+            self.lost.lock().push((request.region.0, request.epoch.0));
+        }
+        self.open(request.region, OpenOptions::new(request.epoch)).await
     }
 
     async fn close(&self, region: RegionId) -> Result<(), RegionError> {
-        self.open.lock().unwrap().remove(&region);
+        self.open.lock().remove(&region);
         Ok(())
     }
 
     async fn set_role(&self, _: RegionId, _: Epoch, _: RegionRole) {}
 
     async fn flush(&self, region: RegionId) -> Result<(), RegionError> {
-        self.flushed.lock().unwrap().push(region.0);
+        self.flushed.lock().push(region.0);
         Ok(())
     }
 
@@ -92,7 +95,7 @@ impl RegionServer for MemoryRegionServer {
     }
 
     fn storage(&self) -> Option<Storage> {
-        self.identity.lock().unwrap().clone()
+        self.identity.lock().clone()
     }
 
     fn abilities(&self) -> Abilities<'_> {

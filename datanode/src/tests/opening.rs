@@ -12,9 +12,8 @@ use super::migration::outcome;
 use super::*;
 use crate::abilities::{Abilities, Recovery, StoredRegion, TakeOverCheck, TakeOverProposal};
 use crate::open_request::OpenRequest;
-use crate::region_server::RegionPart;
 
-/// A region server that records its calls and uses the default `open_for_writing`.
+/// A region server that records its calls.
 #[derive(Default)]
 struct Recorder {
     calls: Mutex<Vec<String>>,
@@ -24,15 +23,15 @@ struct Recorder {
 
 impl Recorder {
     fn note(&self, call: String) -> Result<(), RegionError> {
-        self.calls.lock().unwrap().push(call.clone());
-        let (fails, panics) = *self.faults.lock().unwrap();
+        self.calls.lock().push(call.clone());
+        let (fails, panics) = *self.faults.lock();
         assert!(call != panics, "a bug in {call}");
         if call == fails { Err(RegionError::new("")) } else { Ok(()) }
     }
 
     async fn expect(&self, calls: &[&str]) {
-        eventually("all calls are made", || self.calls.lock().unwrap().len() >= calls.len()).await;
-        assert_eq!(std::mem::take(&mut *self.calls.lock().unwrap()), calls);
+        eventually("all calls are made", || self.calls.lock().len() >= calls.len()).await;
+        assert_eq!(std::mem::take(&mut *self.calls.lock()), calls);
     }
 }
 
@@ -41,17 +40,11 @@ impl RegionServer for Recorder {
     async fn open(&self, region: RegionId, options: OpenOptions) -> Result<(), RegionError> {
         self.note(format!("open {region} at {}", options.epoch))
     }
-    async fn upgrade(&self, region: RegionId, epoch: Epoch) -> Result<(), RegionError> {
-        self.note(format!("upgrade {region} at {epoch}"))
-    }
-    async fn accept_loss(&self, region: RegionId, _: Epoch) -> Result<(), RegionError> {
-        self.note(format!("accept loss {region}"))
-    }
-    async fn take_over(&self, _: RegionId, _: Epoch, part: &RegionPart) -> Result<(), RegionError> {
+    async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
+        let call = if request.is_upgrade { "upgrade" } else { "open" };
+        self.note(format!("{call} {} at {}", request.region, request.epoch))?;
+        let Some(part) = &request.take_over else { return Ok(()) };
         self.note(format!("take over {} at {}", part.from, part.epoch))
-    }
-    async fn set_range(&self, _: RegionId, _: Epoch, _: &KeyRange) {
-        self.note("set range".to_owned()).unwrap();
     }
     async fn close(&self, region: RegionId) -> Result<(), RegionError> {
         self.note(format!("close {region}"))
@@ -75,7 +68,7 @@ impl RegionServer for ServerWithAbilities {
         Ok(())
     }
     async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
-        self.0.lock().unwrap().push(request.clone());
+        self.0.lock().push(request.clone());
         Ok(())
     }
     async fn close(&self, _: RegionId) -> Result<(), RegionError> {
@@ -157,28 +150,15 @@ fn take_over_target(region: u64, epoch: u64, start: &str, from: u64) -> RegionTa
     RegionTarget { range: Some(keys(start)), takes_over: Some(part), ..plain_target(region, epoch) }
 }
 
-/// Checks the sequence of calls made by the default `open_for_writing`, and that a take-over's source is
-/// closed unless this datanode hosts it.
 #[tokio::test]
-async fn the_default_open_for_writing_makes_the_separate_calls() {
+async fn the_source_of_a_take_over_is_closed_unless_this_datanode_hosts_it() {
     let server = Arc::new(Recorder::default());
     let mut node = InstructedNode::start(server.clone()).await;
     assert_eq!(node.open(plain_target(1, 2)).await, "");
     assert_eq!(node.open(take_over_target(2, 2, "m", 1)).await, "");
-    server.expect(&["open 1 at 2", "open 2 at 2", "take over 1 at 2", "set range"]).await;
+    server.expect(&["open 1 at 2", "open 2 at 2", "take over 1 at 2"]).await;
     node.send(Action::UpgradeRegions(UpgradeRegions { regions: vec![take_over_target(2, 3, "m", 9)] })).await;
-    server.expect(&["upgrade 2 at 3", "take over 9 at 2", "set range", "close 9"]).await;
-    assert_eq!(node.open(RegionTarget { loss_accepted: true, ..take_over_target(5, 4, "", 6) }).await, "");
-    server
-        .expect(&[
-            "accept loss 5",
-            "open 5 at 4",
-            "accept loss 6",
-            "take over 6 at 2",
-            "set range",
-            "close 6",
-        ])
-        .await;
+    server.expect(&["upgrade 2 at 3", "take over 9 at 2", "close 9"]).await;
 }
 
 /// Checks that a failed take-over closes the region in both the region server and the keeper. Covers an empty
@@ -193,7 +173,7 @@ async fn a_failed_open_closes_the_region() {
     for (region, faults, reason) in
         [(2, (call, ""), "no reason"), (3, ("", call), "panicked: a bug in take over")]
     {
-        *server.faults.lock().unwrap() = faults;
+        *server.faults.lock() = faults;
         let (open, close) = (|epoch| format!("open {region} at {epoch}"), format!("close {region}"));
         let error = node.open(take_over_target(region, 2, "m", 1)).await;
         assert!(error.contains(reason), "{error}");
@@ -203,20 +183,20 @@ async fn a_failed_open_closes_the_region() {
         server.expect(&[&open(3), &open(4), call, &close]).await;
         assert!(node.node.task.keeper().region(RegionId(region)).is_none());
     }
-    *server.faults.lock().unwrap() = ("", "open 7 at 1");
+    *server.faults.lock() = ("", "open 7 at 1");
     let error = node.open(RegionTarget { candidate: true, ..plain_target(7, 1) }).await;
     assert!(error.contains("a bug in open 7"), "{error}");
     server.expect(&["open 7 at 1", "close 7"]).await;
 }
 
 #[tokio::test]
-async fn an_override_gets_everything_in_one_call() {
+async fn open_for_writing_gets_everything_in_one_call() {
     let server = Arc::new(ServerWithAbilities::default());
     let mut node = InstructedNode::start(server.clone()).await;
     node.open(RegionTarget { candidate: true, ..plain_target(1, 4) }).await;
     node.send(Action::UpgradeRegions(UpgradeRegions { regions: vec![take_over_target(1, 5, "", 2)] })).await;
     node.open(take_over_target(3, 6, "m", 1)).await;
-    let requests = server.0.lock().unwrap().clone();
+    let requests = server.0.lock().clone();
     let seen = |it: &OpenRequest| (it.region.0, it.epoch.0, it.is_upgrade, it.is_merge, it.source_epoch());
     assert_eq!(
         requests.iter().map(seen).collect::<Vec<_>>(),
@@ -244,7 +224,7 @@ async fn an_open_that_contradicts_the_listed_ranges_never_reaches_the_server() {
             assert_eq!((outcome.misfit(), outcome.storage_epoch), (misfit, 0), "{}", outcome.error);
         }
     }
-    assert!(server.0.lock().unwrap().is_empty() && node.node.task.keeper().is_empty());
+    assert!(server.0.lock().is_empty() && node.node.task.keeper().is_empty());
     assert_eq!(node.open(target(narrower, 3)).await, "");
 }
 
@@ -272,7 +252,7 @@ async fn a_fenced_region_gets_its_range_under_the_same_epoch() {
         assert_eq!(node.open(target).await, "");
     }
     assert_eq!(node.node.task.keeper().range(RegionId(1)), Some(keys("m")));
-    assert_eq!(server.0.lock().unwrap().len(), 2);
+    assert_eq!(server.0.lock().len(), 2);
 }
 
 #[tokio::test]

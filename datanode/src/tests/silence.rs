@@ -1,6 +1,6 @@
 //! Tests of how a datanode reacts when the metasrv leader stops responding or dies.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_client::{MetaClient, MetaClientConfig};
@@ -8,6 +8,7 @@ use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::time::BootTime;
 use metasrv_fakes::replica::{CuttableProxy, FakeMetasrv, FakeStream, eventually, within};
 use metasrv_proto::meta::{HeartbeatRequest, Role};
+use parking_lot::Mutex;
 
 use super::{LONG_INTERVAL, MemoryRegionServer, renewal};
 use crate::heartbeat::task::{HeartbeatTask, HeartbeatTaskOptions};
@@ -26,7 +27,7 @@ impl HeartbeatResponseHandler for ResponseRecorder {
     }
 
     fn handle(&self, context: &mut ResponseContext<'_>) -> Result<HandleControl, HandlerError> {
-        self.0.lock().unwrap().push((context.term(), context.sent_at));
+        self.0.lock().push((context.term(), context.sent_at));
         Ok(HandleControl::Continue)
     }
 }
@@ -97,7 +98,7 @@ async fn a_silent_leader_is_left_for_a_successor_and_not_heard_any_more() {
     old.ended().await;
     eventually("the new leader's lease counts", || node.writable()).await;
     assert_eq!((node.task.streams(), node.client.suspicions()), (2, 1));
-    let heard = node.responses.0.lock().unwrap().clone();
+    let heard = node.responses.0.lock().clone();
     assert_eq!(heard.iter().map(|(term, _)| *term).collect::<Vec<_>>(), [1, 2]);
     assert!(heard[1].1.is_some(), "the send time of what was leased is known");
 }

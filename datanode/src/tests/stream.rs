@@ -31,7 +31,7 @@ fn try_new_reports_everything_that_is_wrong() {
 async fn each_handshake_names_the_storage_of_the_regions() {
     let with = |id: &str| {
         let server = MemoryRegionServer::default();
-        *server.identity.lock().unwrap() = Some(Storage { id: id.to_owned(), fences: true });
+        *server.identity.lock() = Some(Storage { id: id.to_owned(), fences: true });
         Arc::new(server)
     };
     let mut node = Node::start(|options| options.region_server = with("s3://bucket/a b")).await;

@@ -39,7 +39,7 @@ async fn a_datanode_without_a_check_reports_none() {
 async fn the_handshake_and_unscheduled_heartbeats_carry_the_checks() {
     let check = Arc::new(SwitchedCheck::default());
     let server = Arc::new(MemoryRegionServer { check: Some(Arc::clone(&check)), ..Default::default() });
-    server.refused.lock().unwrap().push(3);
+    server.refused.lock().push(3);
     let mut node = Node::start(|options| {
         options.region_server = server;
         options.info.max_regions = 40;

@@ -6,6 +6,9 @@ struct NoData;
 
 #[async_trait]
 impl RegionServer for NoData {
+    async fn open_for_writing(&self, _: &OpenRequest) -> Result<(), RegionError> {
+        Ok(())
+    }
     async fn open(&self, _: RegionId, _: OpenOptions) -> Result<(), RegionError> {
         Ok(())
     }

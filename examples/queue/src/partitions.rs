@@ -1,4 +1,4 @@
-//! The partitions of one process, as regions. A leader keeps its messages in memory, so a successor reads ahead while the leader still writes.
+//! The partitions of one process, as regions. A writer keeps its messages in memory, so a successor reads ahead while the writer still writes.
 
 use std::io;
 use std::path::Path;
@@ -50,7 +50,7 @@ impl Partitions {
         self.0.with(region, move |log| log.write(epoch, &messages).map(|()| log.state.0.len())).await
     }
 
-    /// Returns the message at an offset. "There is none yet" is true only if no other process leads: the guard confirms that.
+    /// Returns the message at an offset. "There is none yet" is true only if no other process writes: the guard confirms that.
     pub async fn read(
         &self,
         keeper: &RegionAliveKeeper,

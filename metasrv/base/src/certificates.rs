@@ -20,7 +20,6 @@
 use std::io::{ErrorKind, Write as _};
 use std::net::IpAddr;
 use std::ops::Range;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -29,6 +28,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PublicKeyData as _, SanType,
 };
+use tempfile::NamedTempFile;
 
 use crate::durable;
 
@@ -186,7 +186,7 @@ fn contains(bytes: &[u8], part: &[u8]) -> bool {
 }
 
 fn authority_name(prefix: &str, key: &KeyPair) -> String {
-    let part: String = key.der_bytes().iter().rev().take(4).map(|byte| format!("{byte:02x}")).collect();
+    let part = const_hex::encode(Vec::from_iter(key.der_bytes().iter().rev().take(4).copied()));
     format!("{prefix} {part}")
 }
 
@@ -386,15 +386,11 @@ fn read_own<T>(
 
 /// Writes a file for its owner only. A concurrent reader never sees a partial file.
 fn replace_file(path: &Path, content: &[u8]) -> Result<(), CertificateSetError> {
-    let nanos = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
-    let beside = path.with_file_name(format!(".{nanos}.new"));
-    let written = std::fs::OpenOptions::new()
-        .create_new(true)
-        .write(true)
-        .mode(0o600)
-        .open(&beside)
-        .and_then(|mut file| file.write_all(content).and_then(|()| file.sync_all()))
-        .and_then(|()| std::fs::rename(&beside, path));
+    let written = NamedTempFile::new_in(path.parent().unwrap_or(path)).and_then(|mut file| {
+        file.write_all(content)?;
+        file.as_file().sync_all()?;
+        file.persist(path).map(drop).map_err(Into::into)
+    });
     written.map_err(|error| file_error(path, &error))
 }
 

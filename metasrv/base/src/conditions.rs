@@ -34,7 +34,7 @@ pub fn advice(condition: &admin::Condition) -> &str {
     condition.remedy.strip_suffix(&command_sentence(&condition.command)).unwrap_or(&condition.remedy)
 }
 
-/// Returns the remedy, followed by the command if there is one. Logs and older tools show only this text.
+/// Returns the remedy, followed by the command if there is one. Logs show only this text.
 fn full_remedy(kind: Kind, subject: &str) -> String {
     let command = kind.command(subject).map(|command| command_sentence(&command));
     format!("{}{}", kind.remedy(), command.unwrap_or_default())

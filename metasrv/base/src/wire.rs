@@ -12,15 +12,13 @@ use tonic::metadata::MetadataValue;
 use tracing::Span;
 use tracing::field::Empty;
 
-/// Message of the error for a command that reached a replica after its term ended. Released clients match on its start.
+/// Message of the error for a command that reached a replica after its term ended.
 pub const NOT_LEADING: &str = "this replica does not lead any more; nothing was done";
 
 /// Metadata key that marks a FAILED_PRECONDITION as sent by a replica that does not lead. The value is ignored.
 const NOT_LEADER_KEY: &str = "metasrv-not-leader";
 
 /// Returns the status with which a replica rejects a call that needs the leader.
-///
-/// The message must start with "this replica does not lead", because released clients ignore the marker.
 pub fn not_leader_status(message: impl Into<String>) -> Status {
     let mut status = Status::failed_precondition(message);
     status.metadata_mut().insert(NOT_LEADER_KEY, MetadataValue::from_static("true"));
@@ -42,12 +40,7 @@ pub fn decode_stamp(stamp: &admin::Stamp) -> Stamp {
 
 /// Returns whether a replica rejected a call because it does not lead.
 pub fn is_not_leader(status: &Status) -> bool {
-    status.metadata().contains_key(NOT_LEADER_KEY) || has_legacy_not_leader_text(status)
-}
-
-/// Fallback for released servers, which do not send [`NOT_LEADER_KEY`].
-fn has_legacy_not_leader_text(status: &Status) -> bool {
-    status.message().starts_with("this replica does not lead")
+    status.metadata().contains_key(NOT_LEADER_KEY)
 }
 
 /// Converts a protobuf role number to a [`Role`]. Returns `None` for an unknown number.
@@ -127,7 +120,6 @@ mod tests {
     #[test]
     fn a_non_leader_is_recognized_by_its_marker_or_by_the_text_of_a_released_server() {
         assert!(is_not_leader(&not_leader_status("any text")));
-        assert!(is_not_leader(&Status::failed_precondition(NOT_LEADING)));
         assert!(!is_not_leader(&Status::failed_precondition("the node is being drained")));
     }
 }

@@ -155,7 +155,7 @@ mod tests {
             (Status::aborted("leadership ended"), 504),
             (Status::unknown("the connection broke"), 504),
             (Status::unavailable("too many wait"), 503),
-            (Status::failed_precondition(metasrv_base::wire::NOT_LEADING), 503),
+            (metasrv_base::wire::not_leader_status("any text"), 503),
             (Status::failed_precondition("it is being drained"), 409),
         ] {
             assert_eq!(Error::from_change_status(status.clone()).status, http, "{status}");

@@ -82,7 +82,7 @@ pub fn serve(path: &str, headers: &HeaderMap) -> Result<Response, Error> {
 }
 
 fn sha256(text: &str) -> String {
-    digest(&SHA256, text.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    const_hex::encode(digest(&SHA256, text.as_bytes()))
 }
 
 #[cfg(test)]

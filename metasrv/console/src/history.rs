@@ -109,7 +109,7 @@ pub async fn follow(console: &Console) {
             reader = Reader { has_changed: true, ..Reader::default() };
             (effort, installation, busy_at) = (wanted, present, Instant::now());
         }
-        // 0 means that there is no leader, or that it is too old to report the next event id.
+        // 0 means that there is no leader.
         let told = view.current_fleet().map_or(0, |fleet| fleet.head.next_event_id);
         if told != next_id || told == 0 || history.latest.borrow().error.is_some() {
             (next_id, busy_at) = (told, Instant::now());

@@ -34,9 +34,6 @@ pub struct Replicas {
     pub seeds: Vec<String>,
     /// The in-process gRPC services of the first seed, if the console runs inside that replica.
     pub local_services: Option<Routes>,
-    /// Whether to fall back to other RPCs for older replicas that lack the `Overview` service. Those RPCs
-    /// reject a replica's certificate, and count the rejection towards an alert.
-    pub allow_legacy_calls: bool,
     /// The expected installation. The replicas of all others are not shown.
     pub pin: Option<metasrv_core::identity::InstallationPin>,
 }
@@ -48,7 +45,6 @@ impl Replicas {
             peers: PeerConnector::new(Dialer::default().secured(tls)),
             seeds,
             local_services: None,
-            allow_legacy_calls: true,
             pin: None,
         }
     }
@@ -84,11 +80,6 @@ impl Link {
     /// Returns a copy of this link whose calls are attributed to the operator `name`.
     pub fn with_actor(&self, name: &str) -> Link {
         Link { actor: actor::headers(name), ..self.clone() }
-    }
-
-    /// Returns whether this link leads to the replica in which the console runs.
-    pub fn is_in_process(&self) -> bool {
-        matches!(self.transport, Transport::InProcess(_))
     }
 
     /// Returns a client for the replica's `Admin` service.

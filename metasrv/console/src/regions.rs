@@ -17,7 +17,6 @@ use metasrv_report::region::{RegionExplanation, RegionRow};
 use metasrv_report::text::Timestamp;
 use metasrv_report::{cure, tenure, verdict};
 use serde_json::{Value, json};
-use tonic::Code;
 
 use super::error::Error;
 use super::history::EVENT_BATCH_SIZE;
@@ -96,8 +95,7 @@ pub async fn current(view: &View, region_ids: Vec<u64>) -> Vec<Region> {
     found.map(|found| found.into_inner().regions).unwrap_or_default()
 }
 
-/// Fetches the regions that match a filter. The leader applies the filter if it can. The list from an older
-/// leader, or from a standby when there is no leader, is filtered here.
+/// Fetches the regions that match a filter. The leader applies the filter. Without a leader, a standby's list is filtered here.
 pub async fn find(
     view: &View,
     mut wanted: FindRegionsRequest,
@@ -105,10 +103,7 @@ pub async fn find(
 ) -> Result<(Vec<Region>, Option<FollowerView>), Error> {
     wanted.limit = u32::try_from(limit).unwrap_or(u32::MAX);
     let link = match view.leader() {
-        Ok(leader) => match leader.overview().find_regions(wanted.clone()).await {
-            Err(status) if status.code() == Code::Unimplemented && wanted.writers.is_empty() => leader,
-            found => return Ok((found?.into_inner().regions, None)),
-        },
+        Ok(leader) => return Ok((leader.overview().find_regions(wanted).await?.into_inner().regions, None)),
         Err(_) if wanted.writers.is_empty() => view.freshest_standby()?,
         Err(no_leader) => return Err(no_leader),
     };

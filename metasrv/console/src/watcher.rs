@@ -1,25 +1,23 @@
-//! Watches one replica through `Overview.Watch`. An older replica without that RPC is polled once per second,
-//! with the calls that `metactl` uses.
+//! Watches one replica through `Overview.Watch`.
 
 use std::time::Duration;
 
 use metasrv_proto::admin::{
-    EtcdState, FollowerView, GetFailoverRequest, GetStatusRequest, GetStatusResponse, ListMembersRequest,
-    ListNodesRequest, ListProceduresRequest, Member, MissingMember, WatchOverviewRequest,
-    WatchOverviewResponse,
+    EtcdState, FollowerView, GetStatusResponse, ListMembersRequest, ListNodesRequest, Member, MissingMember,
+    WatchOverviewRequest, WatchOverviewResponse,
 };
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::activity::ActivityTracker;
-use super::fleet::{Fleet, NODES_PER_SECOND};
+use super::fleet::Fleet;
 use super::link::{Link, Replicas};
 
 /// Time without a response after which a replica counts as unresponsive. Allows for two missed updates.
 pub const REPLICA_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Interval between attempts to reconnect to a replica, and between polls of an older replica.
+/// Interval between attempts to reconnect to a replica.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of reports after which the missing replicas are listed again, even if the members have not changed.
@@ -36,7 +34,7 @@ pub struct Report {
     pub members: Vec<Member>,
     /// The replicas that have left the election without being replaced.
     pub missing: Vec<MissingMember>,
-    /// The state of etcd. `None` if the replica does not use etcd or runs an older version.
+    /// The state of etcd. `None` if the replica does not use etcd.
     pub etcd: Option<EtcdState>,
     /// The state of the nodes. `None` unless the replica is the leader.
     pub fleet: Option<Fleet>,
@@ -44,8 +42,8 @@ pub struct Report {
 
 /// Returns the connection to the standby with the highest store revision, and how current its view is.
 pub fn freshest_standby<'a>(reports: impl Iterator<Item = &'a Report>) -> Option<(&'a Link, FollowerView)> {
-    let followers = reports.filter_map(|report| Some((&report.link, report.status.follower?)));
-    followers.max_by_key(|(_, view)| view.revision)
+    let standbys = reports.filter_map(|report| Some((&report.link, report.status.follower?)));
+    standbys.max_by_key(|(_, view)| view.revision)
 }
 
 /// A replica's address, with its report or the error that prevented one.
@@ -79,24 +77,8 @@ async fn forward_reports(
     let brief = !attention.is_active();
     let link = with_timeout(replicas.connect(addr)).await?;
     let ended = |_| Status::cancelled("the console has shut down");
-    let (mut known, mut age) = (Fleet::default(), 0);
-    let mut stream = loop {
-        match with_timeout(link.overview().watch(WatchOverviewRequest { brief })).await {
-            Err(status) if status.code() == Code::Unimplemented && replicas.allow_legacy_calls => {
-                let report = with_timeout(poll_legacy_replica(&link, &mut known, &mut age)).await?;
-                news.send((addr.to_owned(), Ok(report))).await.map_err(ended)?;
-                sleep(RETRY_INTERVAL).await;
-            }
-            Err(status) if status.code() == Code::Unimplemented => {
-                return Err(Status::permission_denied(
-                    "the replica runs an older version, which accepts only operators",
-                ));
-            }
-            opened => break opened?.into_inner(),
-        }
-    };
-    // An older replica rejects another replica's `ListMembers`, and counts the rejection towards an alert.
-    let may_list_members = replicas.allow_legacy_calls || link.is_in_process();
+    let mut known = Fleet::default();
+    let mut stream = with_timeout(link.overview().watch(WatchOverviewRequest { brief })).await?.into_inner();
     let (mut missing, mut listed_members, mut reports) = (Vec::new(), Vec::new(), 0);
     while brief || attention.is_active() {
         let message = tokio::select! {
@@ -105,7 +87,7 @@ async fn forward_reports(
         };
         let WatchOverviewResponse { status, members, etcd, fleet } = message;
         reports = (reports + 1) % MISSING_REFRESH_REPORTS;
-        if may_list_members && (reports == 0 || members != listed_members) {
+        if reports == 0 || members != listed_members {
             let listed = with_timeout(link.admin().list_members(ListMembersRequest {})).await;
             missing = listed.map(|listed| listed.into_inner().missing).unwrap_or_default();
             listed_members.clone_from(&members);
@@ -120,23 +102,6 @@ async fn forward_reports(
         news.send((addr.to_owned(), Ok(report))).await.map_err(ended)?;
     }
     Ok(())
-}
-
-/// Builds a report by polling a replica that lacks `Overview.Watch`. `age` counts the polls since the nodes
-/// in `known` were listed.
-async fn poll_legacy_replica(link: &Link, known: &mut Fleet, age: &mut usize) -> Result<Report, Status> {
-    let status = link.admin().get_status(GetStatusRequest { allow_follower: true }).await?.into_inner();
-    let members = link.admin().list_members(ListMembersRequest {}).await?.into_inner().members;
-    let leads = status.role == "leader";
-    *age += 1;
-    if leads && *age * NODES_PER_SECOND >= known.nodes.len() {
-        (*known, *age) = (list_nodes(link).await?, 0);
-        let failovers = link.operations().get_failover(GetFailoverRequest::default()).await?;
-        let procedures = link.operations().list_procedures(ListProceduresRequest {}).await?;
-        known.set_failovers_and_procedures(failovers.into_inner(), procedures.into_inner().procedures);
-    }
-    let fleet = leads.then(|| known.clone());
-    Ok(Report { link: link.clone(), status, members, missing: Vec::new(), etcd: None, fleet })
 }
 
 /// Lists the nodes known to a leader, or the nodes that a standby has read from the store.

@@ -9,8 +9,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use metasrv_base::conditions::Kind;
-use metasrv_core::guard::Rule;
-use metasrv_core::guard::switch::holds;
+use metasrv_core::guard::{Rule, holds};
 use metasrv_core::time::BootTime;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;

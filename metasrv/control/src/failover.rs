@@ -18,13 +18,12 @@ use metasrv_base::format::{format_count, format_list};
 use metasrv_core::detector::Health;
 use metasrv_core::failover::{
     AssignedRegion, BlockReason, BlockedFailover, ExitProof, LostNode, Plan, Reassignment, ReleaseReason,
-    Situation, plan_with_followers,
+    Situation, plan,
 };
 use metasrv_core::failover_brake::BrakeDecision;
 use metasrv_core::follower::FollowerState;
 use metasrv_core::grant::Reported;
-use metasrv_core::guard::Rule;
-use metasrv_core::guard::switch::carried;
+use metasrv_core::guard::{Rule, carried};
 use metasrv_core::id::{ClusterId, Incarnation, NodeId, NodeKey, RegionId};
 use metasrv_core::impairment::Fitness;
 use metasrv_core::placement::Group;
@@ -325,7 +324,7 @@ impl Failover {
             candidates: &candidates,
             groups: counted.as_ref().map_or(&no_groups, |counted| &counted.groups),
         };
-        let Plan { mut takeovers, stays } = plan_with_followers(&situation, &successors, now);
+        let Plan { mut takeovers, stays } = plan(&situation, &successors, now);
         mark_stranded(&mut cx.pools, lost, &stays);
         takeovers.retain(|it| retried.get(&it.region).is_none_or(|failures| failures.is_untried(it.to)));
         for stay in &stays {

@@ -13,7 +13,6 @@ use crate::keyspace::check_name;
 const VERSION: &str = "1";
 
 /// The word that a storage lists, but never stores, while it has regions and no record of their installation.
-#[doc(hidden)]
 pub const UNBOUND: &str = "1-unbound";
 
 /// One fact in a catalog.

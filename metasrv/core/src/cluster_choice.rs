@@ -16,7 +16,7 @@
 
 use std::time::Duration;
 
-use crate::guard::Safeguard;
+use crate::guard::Rule;
 use crate::identity::{Identity, InstallationPin};
 
 /// Longest time for which a deposed leader and its successor both act: the default election TTL, and some slack.
@@ -93,8 +93,7 @@ impl Memory<'_> {
             || self.pin.is_some_and(|pin| !pin.admits(answer.identity))
         {
             Kinship::Foreign
-        } else if !self.identity.matches(answer.identity) || (is_twin && Safeguard::TwinIsACopy.is_enabled())
-        {
+        } else if !self.identity.matches(answer.identity) || (is_twin && Rule::TwinIsACopy.is_enabled()) {
             Kinship::Copy
         } else {
             Kinship::Own
@@ -110,7 +109,7 @@ pub fn choose(memory: &Memory<'_>, answers: &[Answer<'_>], configured: usize, ha
     let own: Vec<&Answer<'_>> = of(Kinship::Own).collect();
     if memory.identity.lineage == 0 && memory.since_contact.is_none() {
         return match common_identity(&own) {
-            None if Safeguard::DisagreementStops.is_enabled() => Choice::Refuse,
+            None if Rule::DisagreementStops.is_enabled() => Choice::Refuse,
             common => {
                 let identity = common.or(own.first().map(|first| first.identity));
                 identity
@@ -119,19 +118,18 @@ pub fn choose(memory: &Memory<'_>, answers: &[Answer<'_>], configured: usize, ha
             }
         };
     }
-    if !own.is_empty() && Safeguard::OwnClusterKeeps.is_enabled() {
+    if !own.is_empty() && Rule::OwnClusterKeeps.is_enabled() {
         return Choice::Stay;
     }
-    let copies: Vec<&Answer<'_>> = of(Kinship::Copy)
-        .filter(|it| it.is_configured || !Safeguard::CopyMustBeConfigured.is_enabled())
-        .collect();
+    let copies: Vec<&Answer<'_>> =
+        of(Kinship::Copy).filter(|it| it.is_configured || !Rule::CopyMustBeConfigured.is_enabled()).collect();
     let age = copies.iter().filter_map(|it| Some(it.leader?.age)).max();
     let (Some(copy), Some(age)) = (common_identity(&copies), age) else { return Choice::Stay };
     let began_later = memory.since_contact.is_some_and(|since| age < since);
     let has_most = copies.len() > configured / 2;
     let may_be_paused = has_silent && memory.since_contact.is_some_and(|since| since < SILENCE_PATIENCE);
     let is_successor = if may_be_paused { began_later && has_most } else { began_later || has_most };
-    if is_successor || !Safeguard::CopyMustSucceed.is_enabled() { Choice::Join(copy) } else { Choice::Stay }
+    if is_successor || !Rule::CopyMustSucceed.is_enabled() { Choice::Join(copy) } else { Choice::Stay }
 }
 
 /// Describes a [`Choice::Refuse`] and its cure, given the address and the identity of each replica.

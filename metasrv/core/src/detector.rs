@@ -22,8 +22,7 @@
 
 use std::time::Duration;
 
-use crate::guard::switch::carried;
-use crate::guard::{Rule, Safeguard};
+use crate::guard::{Rule, carried};
 use crate::time::BootTime;
 use crate::udp_renewal::{DatagramTimer, SilenceAction};
 
@@ -97,39 +96,27 @@ impl SilenceClock {
     }
 
     /// Sets the length of the longest lease that a node may have. Such a node sends heartbeats less often.
-    #[doc(hidden)]
     pub fn set_lease(&mut self, lease: Duration) {
-        if Safeguard::SilenceFollowsLease.is_enabled() {
+        if Rule::SilenceFollowsLease.is_enabled() {
             self.lease = lease;
         }
     }
 
     /// Returns the silence after which a node is lost.
-    #[doc(hidden)]
     pub fn lease(&self) -> Duration {
         self.lease
     }
 
     /// Records a tick of the control loop. Returns the stall if the tick came too late.
-    pub fn tick(&mut self, now: BootTime) -> Option<Stall> {
-        self.tick_with_backlog(false, now)
-    }
-
-    /// Like [`SilenceClock::tick`]. If the leader `is_behind` its input, the time until the next tick is a stall too.
-    #[doc(hidden)]
-    pub fn tick_with_backlog(&mut self, is_behind: bool, now: BootTime) -> Option<Stall> {
+    /// If the leader `is_behind` its input, the time until the next tick is a stall too.
+    pub fn tick(&mut self, is_behind: bool, now: BootTime) -> Option<Stall> {
         let late = now.since(self.last_tick).saturating_sub(self.bound);
         let late = self.behind_since.map_or(late, |since| now.since(since));
         self.elapsed = self.elapsed(now);
-        self.behind_since = (is_behind && Safeguard::BacklogIsNoSilence.is_enabled())
-            .then(|| self.behind_since.unwrap_or(now));
+        self.behind_since =
+            (is_behind && Rule::BacklogIsNoSilence.is_enabled()).then(|| self.behind_since.unwrap_or(now));
         self.last_tick = self.last_tick.max(now);
         (late > Duration::ZERO).then_some(Stall { ended_at: now, late })
-    }
-
-    #[doc(hidden)]
-    pub fn turned(&mut self, now: BootTime) -> Option<Stall> {
-        self.tick(now)
     }
 
     /// Returns the time elapsed in this term, excluding stalls.
@@ -140,11 +127,6 @@ impl SilenceClock {
         let passed = now.since(self.last_tick);
         let heard = carried(Rule::DeafnessIsNoSilence, passed.min(self.bound), || passed);
         self.elapsed.saturating_add(heard)
-    }
-
-    #[doc(hidden)]
-    pub fn listened(&self, now: BootTime) -> Duration {
-        self.elapsed(now)
     }
 }
 
@@ -211,11 +193,6 @@ impl Heartbeats {
         }
     }
 
-    #[doc(hidden)]
-    pub fn none_yet(interval: Duration, listening: &SilenceClock) -> Heartbeats {
-        Self::new(interval, listening)
-    }
-
     /// Records a heartbeat from a node whose assigned heartbeat interval is `interval`.
     pub fn arrived(&mut self, interval: Duration, listening: &SilenceClock, now: BootTime) {
         let at = listening.elapsed(now);
@@ -249,11 +226,6 @@ impl Heartbeats {
         self.udp_timer.as_mut()
     }
 
-    #[doc(hidden)]
-    pub fn lane(&mut self) -> Option<&mut DatagramTimer> {
-        self.udp_timer()
-    }
-
     /// Records that the node's heartbeat stream has closed. This raises phi until the next heartbeat.
     pub fn stream_ended(&mut self) {
         self.stream = Stream::Ended;
@@ -274,7 +246,6 @@ impl Heartbeats {
     }
 
     /// Returns whether the node has not been heard for a whole lease, including the stalls of the leader.
-    #[doc(hidden)]
     pub fn is_absent(&self, listening: &SilenceClock, now: BootTime) -> bool {
         now.since(self.silent_since) >= listening.lease
     }
@@ -340,12 +311,6 @@ fn minus_log10_tail(deviations: f64) -> f64 {
     let x = deviations * (1.5976 + 0.070_566 * deviations * deviations);
     (x.max(0.0) + (-x.abs()).exp().ln_1p()) / std::f64::consts::LN_10
 }
-
-// Names in released versions.
-#[doc(hidden)]
-pub use SUSPECT_PHI as SUSPICIOUS;
-#[doc(hidden)]
-pub use SilenceClock as Listening;
 
 #[cfg(test)]
 mod tests;

@@ -35,12 +35,6 @@ impl Digest {
         digest
     }
 
-    /// The former name of [`Self::from_regions`], kept for programs written against a released version.
-    #[doc(hidden)]
-    pub fn of(regions: impl IntoIterator<Item = (RegionId, OpenRegion)>) -> Digest {
-        Self::from_regions(regions)
-    }
-
     /// Adds a region to the digest. The region must not be in the set already.
     pub fn insert(&mut self, region: RegionId, held: OpenRegion) {
         self.sum = self.sum.wrapping_add(hash_region(region, held));
@@ -58,7 +52,7 @@ impl Digest {
 fn hash_region(region: RegionId, held: OpenRegion) -> u64 {
     let OpenRegion { role, epoch: Epoch(epoch) } = held;
     let role = match role {
-        HeldAs::Leader => 1,
+        HeldAs::Writer => 1,
         HeldAs::Downgraded => 2,
         HeldAs::Candidate => 3,
         HeldAs::Follower => 4,
@@ -93,14 +87,14 @@ mod tests {
     }
 
     fn any_held() -> impl Strategy<Value = OpenRegion> {
-        let role = prop::sample::select(vec![HeldAs::Leader, HeldAs::Downgraded, HeldAs::Candidate]);
+        let role = prop::sample::select(vec![HeldAs::Writer, HeldAs::Downgraded, HeldAs::Candidate]);
         (role, 0_u64..5).prop_map(|(role, epoch)| held(role, epoch))
     }
 
     /// Pins the region hash to known values, because it is part of the wire protocol.
     #[test]
     fn both_sides_mix_alike_for_ever() {
-        let one = Digest::from_regions([(RegionId(1), held(HeldAs::Leader, 1))]);
+        let one = Digest::from_regions([(RegionId(1), held(HeldAs::Writer, 1))]);
         let two = Digest::from_regions([(RegionId(2), held(HeldAs::Candidate, 7))]);
         assert_eq!((one.sum, one.count), (GOLDEN.0, 1));
         assert_eq!((two.sum, two.count), (GOLDEN.1, 1));
@@ -116,7 +110,7 @@ mod tests {
         let mut bits = [0_u32; 64];
         for region in 0..25_000 {
             for (role, epoch) in
-                [(HeldAs::Leader, 1), (HeldAs::Leader, 2), (HeldAs::Candidate, 1), (HeldAs::Downgraded, 1)]
+                [(HeldAs::Writer, 1), (HeldAs::Writer, 2), (HeldAs::Candidate, 1), (HeldAs::Downgraded, 1)]
             {
                 let sum = Digest::from_regions([(RegionId(region), held(role, epoch))]).sum;
                 assert!(seen.insert(sum), "region {region} {role:?} {epoch} is like another one");
@@ -129,8 +123,8 @@ mod tests {
         for region in 0..1_000 {
             let with = |first, second| {
                 Digest::from_regions([
-                    (RegionId(region), held(HeldAs::Leader, first)),
-                    (RegionId(region + 1), held(HeldAs::Leader, second)),
+                    (RegionId(region), held(HeldAs::Writer, first)),
+                    (RegionId(region + 1), held(HeldAs::Writer, second)),
                 ])
             };
             assert_ne!(with(1, 2), with(2, 1));

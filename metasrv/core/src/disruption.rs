@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::guard::Safeguard;
+use crate::guard::Rule;
 use crate::health_verdict::{OPEN_TIMEOUT, Verdict};
 use crate::time::BootTime;
 
@@ -79,7 +79,7 @@ impl Disruption {
     pub fn is_overdue(&self, region_lease: Duration, now: BootTime) -> bool {
         self.age(now) > OPEN_TIMEOUT.max(region_lease)
             && self.fault_at.is_some_and(|at| now.since(at) < OPEN_TIMEOUT)
-            && Safeguard::SettlingIsLimited.is_enabled()
+            && Rule::SettlingIsLimited.is_enabled()
     }
 }
 

@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use crate::guard::Safeguard;
+use crate::guard::Rule;
 use crate::time::BootTime;
 
 /// The leases that one process had on the regions of a dropped keyspace.
@@ -45,9 +45,9 @@ pub struct Drops {
 impl Drops {
     /// Returns the time from which this holder cannot write.
     pub fn end_of(&self, holder: DroppedLease) -> BootTime {
-        if holder.has_stopped || !Safeguard::DroppedHoldersAreAwaited.is_enabled() {
+        if holder.has_stopped || !Rule::DroppedHoldersAreAwaited.is_enabled() {
             BootTime::ZERO
-        } else if Safeguard::DropCoversEarlierTerms.is_enabled() {
+        } else if Rule::DropCoversEarlierTerms.is_enabled() {
             holder.expired_at.max(self.old_leases_expired_at)
         } else {
             holder.expired_at
@@ -56,7 +56,7 @@ impl Drops {
 
     /// Returns the time from which neither these holders nor those of an earlier term's drop can write.
     pub fn end_of_all(&self, holders: impl IntoIterator<Item = DroppedLease>) -> BootTime {
-        let is_unknown = !self.were_complete && Safeguard::DropOutlivesLeader.is_enabled();
+        let is_unknown = !self.were_complete && Rule::DropOutlivesLeader.is_enabled();
         let inherited = if is_unknown { self.old_leases_expired_at } else { BootTime::ZERO };
         holders.into_iter().map(|holder| self.end_of(holder)).fold(inherited, BootTime::max)
     }
@@ -69,10 +69,10 @@ impl Drops {
 
 /// Returns whether a new leader holds a keyspace whose record has this flag.
 pub fn inherits_hold(is_held: bool) -> bool {
-    is_held && Safeguard::HoldOutlivesLeader.is_enabled()
+    is_held && Rule::HoldOutlivesLeader.is_enabled()
 }
 
 /// Returns whether a drop must first withdraw the statement of the term's record that all drops are complete.
 pub fn must_record_drop(is_recorded_as_complete: bool) -> bool {
-    is_recorded_as_complete && Safeguard::DropIsRecordedFirst.is_enabled()
+    is_recorded_as_complete && Rule::DropIsRecordedFirst.is_enabled()
 }

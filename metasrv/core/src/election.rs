@@ -33,8 +33,7 @@ use std::time::Duration;
 
 pub use events::{Attempt, Effect, Event, KeySeen, LeaseId, LeaseSeen, Leave, StepDown, Vitals};
 
-use crate::guard::Rule;
-use crate::guard::switch::{carried, holds};
+use crate::guard::{Rule, carried, holds};
 use crate::lease::{LeadershipLease, Renewal};
 use crate::time::BootTime;
 use crate::timing::{self, Timing};

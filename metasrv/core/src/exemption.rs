@@ -11,7 +11,7 @@
 //!
 //! An exemption ends when all datanodes of the storage fence, or none is left.
 
-use crate::guard::Safeguard;
+use crate::guard::Rule;
 
 /// The datanodes of one storage.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -47,7 +47,7 @@ impl Members {
     /// Returns whether the storage's exemption may end. The caller must have stopped admitting datanodes that do not
     /// fence.
     pub fn may_end_exemption(self) -> bool {
-        !(self.has_unfenced || self.has_absent) || !Safeguard::ExemptionEndsIfAllFence.is_enabled()
+        !(self.has_unfenced || self.has_absent) || !Rule::ExemptionEndsIfAllFence.is_enabled()
     }
 }
 
@@ -57,7 +57,7 @@ pub fn admission(storage: &str, is_exempt: bool, members: impl FnOnce() -> Membe
         Admission::Reject
     } else if is_exempt {
         Admission::Admit
-    } else if members() == Members::default() || !Safeguard::UsedStorageIsNotExempted.is_enabled() {
+    } else if members() == Members::default() || !Rule::UsedStorageIsNotExempted.is_enabled() {
         Admission::ExemptFirst
     } else {
         Admission::Reject
@@ -66,11 +66,11 @@ pub fn admission(storage: &str, is_exempt: bool, members: impl FnOnce() -> Membe
 
 /// Returns whether fencing mode, if it is on, applies to a storage.
 pub fn applies(is_exempt: bool) -> bool {
-    !is_exempt || !Safeguard::ExemptStorageWaits.is_enabled()
+    !is_exempt || !Rule::ExemptStorageWaits.is_enabled()
 }
 
 /// Returns whether the fencing record needs a format with which older versions refuse to lead. They would apply
 /// fencing mode to every storage.
 pub fn bars_older_leaders(has_exemptions: bool) -> bool {
-    has_exemptions && Safeguard::ExemptionBarsOlder.is_enabled()
+    has_exemptions && Rule::ExemptionBarsOlder.is_enabled()
 }

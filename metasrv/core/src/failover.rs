@@ -23,11 +23,9 @@ use std::time::Duration;
 pub use evacuation::{EvacuationPlan, plan_evacuation};
 pub use plan::{
     AssignedRegion, BlockReason, BlockedFailover, LostNode, Plan, Reassignment, Situation, Unserved, plan,
-    plan_with_followers,
 };
 
-use crate::guard::Rule;
-use crate::guard::switch::{carried, holds};
+use crate::guard::{Rule, carried, holds};
 use crate::id::{Epoch, Incarnation, RegionId};
 use crate::time::BootTime;
 
@@ -182,20 +180,6 @@ fn confirms_tenure(stopped: Tenure, asked: Tenure) -> bool {
         && holds(Rule::StoppedUnderThisEpoch, stopped.epoch == asked.epoch)
         && stopped.incarnation == asked.incarnation
 }
-
-// Names in released versions.
-#[doc(hidden)]
-pub use AssignedRegion as Held;
-#[doc(hidden)]
-pub use BlockReason as Why;
-#[doc(hidden)]
-pub use BlockedFailover as Stay;
-#[doc(hidden)]
-pub use ExitProof as Certificate;
-#[doc(hidden)]
-pub use LostNode as Gone;
-#[doc(hidden)]
-pub use Reassignment as Takeover;
 
 #[cfg(test)]
 mod tests;

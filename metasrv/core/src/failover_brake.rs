@@ -19,7 +19,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::detector::{Health, Stall};
-use crate::guard::Safeguard;
+use crate::guard::Rule;
 use crate::incarnation::Holds;
 use crate::time::BootTime;
 
@@ -200,7 +200,6 @@ impl FailoverBrake {
     }
 
     /// Returns whether these counts engage the brake.
-    #[doc(hidden)]
     pub fn is_engaged_by(&self, health: FleetHealth) -> bool {
         health.silent > health.allowed(self.limits.stop_percent)
     }
@@ -231,11 +230,10 @@ impl FailoverBrake {
 
     /// Records the number of [absent](crate::detector::Heartbeats::is_absent) nodes. While it falls, the pause after
     /// a stall goes on: the nodes may lack CPU time too, and reconnect one after another.
-    #[doc(hidden)]
     pub fn observe_absent(&mut self, absent: usize, now: BootTime) {
         let has_fallen = absent < std::mem::replace(&mut self.absent, absent);
         let Some(stalled) = self.stalled.as_mut().filter(|stalled| now < stalled.until) else { return };
-        if has_fallen && Safeguard::ReturnsProlongPause.is_enabled() {
+        if has_fallen && Rule::ReturnsProlongPause.is_enabled() {
             stalled.until = stalled.until.max((now + RETURN_HOLD).min(stalled.ended_at + MAX_STALL_HOLD));
         }
     }
@@ -350,10 +348,6 @@ impl fmt::Display for PauseReasonDisplay<'_> {
         }
     }
 }
-
-// Names in released versions.
-#[doc(hidden)]
-pub use BrakeDecision as Verdict;
 
 #[cfg(test)]
 mod tests;

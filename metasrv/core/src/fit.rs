@@ -17,7 +17,7 @@
 
 use std::fmt;
 
-use crate::guard::Safeguard;
+use crate::guard::Rule;
 use crate::id::{Epoch, RegionId};
 use crate::recovery::{Span, is_recovered};
 
@@ -133,7 +133,7 @@ impl Suspicion {
     pub fn check(&self, region: RegionId, recorded: &Recorded) -> Result<(), Misfit> {
         let is_newer = |(epoch, keys): &&(Epoch, Keys)| *epoch >= self.from && keys.overlaps(&self.keys);
         match recorded.ranges.iter().find(is_newer) {
-            Some((epoch, _)) if region != self.holder && Safeguard::OpenChecksTakers.is_enabled() => {
+            Some((epoch, _)) if region != self.holder && Rule::OpenChecksTakers.is_enabled() => {
                 Err(Misfit::OutdatedRange(region, *epoch))
             }
             _ => Ok(()),
@@ -162,7 +162,7 @@ pub fn check_owner(wanted: &RequestedOpen, own: &Recorded) -> Result<(), Misfit>
                 && wanted.created_at_ms.zip(own.created_at_ms).is_some_and(|(routed, had)| routed != had)
         }
     };
-    match is_other && Safeguard::OpenChecksOwner.is_enabled() {
+    match is_other && Rule::OpenChecksOwner.is_enabled() {
         true => Err(Misfit::OtherRegion(wanted.region)),
         false => Ok(()),
     }
@@ -178,7 +178,7 @@ pub fn check(wanted: &RequestedOpen, own: &Recorded, source: &Recorded) -> Resul
     let mut suspicions = Vec::new();
     let Some(keys) = &wanted.keys else { return Ok(suspicions) };
     if let Some((epoch, had)) = own.newest() {
-        if had != keys && *epoch >= wanted.range_epoch && Safeguard::OpenChecksRange.is_enabled() {
+        if had != keys && *epoch >= wanted.range_epoch && Rule::OpenChecksRange.is_enabled() {
             return Err(Misfit::OutdatedRange(wanted.region, *epoch));
         }
         // The route's own split fences the region under the range epoch.
@@ -201,7 +201,7 @@ fn check_source(
     source: &Recorded,
 ) -> Result<Option<Suspicion>, Misfit> {
     let Some((epoch, had)) = source.newest() else { return Ok(None) };
-    if !had.has_keyspace_of(&part.keys) && Safeguard::OpenChecksOwner.is_enabled() {
+    if !had.has_keyspace_of(&part.keys) && Rule::OpenChecksOwner.is_enabled() {
         return Err(Misfit::OtherRegion(part.source));
     }
     // A higher range epoch means that a recovery or an operator has confirmed the take-over since.
@@ -215,7 +215,7 @@ fn check_source(
         true => held.is_none_or(|held| held < part.epoch),
         false => had.span.contains(&part.keys.span.start) && had.span.end == part.keys.span.end,
     };
-    if !fits && Safeguard::OpenChecksRange.is_enabled() {
+    if !fits && Rule::OpenChecksRange.is_enabled() {
         return Err(Misfit::OutdatedRange(part.source, *epoch));
     }
     // Above the take-over's epoch, the source may have got the keys back and given them to another region.

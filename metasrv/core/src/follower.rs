@@ -12,8 +12,7 @@ pub use successors::Successors;
 use std::time::Duration;
 
 use crate::digest::mix64;
-use crate::guard::Rule;
-use crate::guard::switch::{carried, holds};
+use crate::guard::{Rule, carried, holds};
 use crate::id::{Epoch, RegionId};
 use crate::time::BootTime;
 
@@ -73,7 +72,7 @@ pub fn hash_follower(region: RegionId, epoch: Epoch, state: FollowerState) -> u6
 }
 
 /// Returns whether followers may be told the epoch of a region's route. `reported` is the epoch under which
-/// the route's datanode reports that it leads the region.
+/// the route's datanode reports that it owns the region.
 ///
 /// A writer reports an epoch only after its take-over. Before that, the storage can have the new epoch without
 /// the keys of the new range.

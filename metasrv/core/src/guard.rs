@@ -3,42 +3,40 @@
 //!
 //! With the `mutations` feature, rules can be disabled one at a time. The model checker (`proof/`, which
 //! recompiles these sources), the simulator (`sim/`, built with its own `mutations` feature) or a test must
-//! then detect a violation. Production builds lack the feature, so the markers in `switch` return their
+//! then detect a violation. Production builds lack the feature, so the markers return their
 //! argument at no cost.
 //!
 //! A rule names a single check in the code. If two checks prevent the same fault, removing either alone is
 //! undetectable, so neither is named here. `proof/README.md` lists those checks.
 //!
-//! [`Rule`] was released as an exhaustive enum and cannot grow, so further rules are variants of [`Safeguard`].
-//!
 //! In the descriptions, TTL is the length of the leader's election lease, L is the length of a region's
 //! lease, and ρ is the bound on clock drift. A set renewal renews all the regions of a datanode at once.
 
 macro_rules! rules {
-    ($(#[$meta:meta])* enum $rules:ident; $($(#[$doc:meta])* $group:ident { $($name:ident = $says:literal,)* })*) => {
-        $(#[$meta])*
+    ($($(#[$doc:meta])* $group:ident { $($name:ident = $says:literal,)* })*) => {
+        /// A safety rule that mutation testing can disable.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-        pub enum $rules {
+        pub enum Rule {
             $($(#[doc = $says] $name,)*)*
         }
 
-        impl $rules {
+        impl Rule {
             /// Every safety rule, in declaration order.
-            pub const ALL: &'static [$rules] = &[$($($rules::$name),*),*];
+            pub const ALL: &'static [Rule] = &[$($(Rule::$name),*),*];
 
-            $($(#[$doc])* pub const $group: &'static [$rules] = &[$($rules::$name),*];)*
+            $($(#[$doc])* pub const $group: &'static [Rule] = &[$(Rule::$name),*];)*
 
             /// Returns the name of the rule's enum variant.
             pub const fn name(self) -> &'static str {
                 match self {
-                    $($($rules::$name => stringify!($name),)*)*
+                    $($(Rule::$name => stringify!($name),)*)*
                 }
             }
 
             /// Returns a one-line description of the rule.
             pub fn says(self) -> &'static str {
                 match self {
-                    $($($rules::$name => $says,)*)*
+                    $($(Rule::$name => $says,)*)*
                 }
             }
         }
@@ -46,8 +44,6 @@ macro_rules! rules {
 }
 
 rules! {
-    /// A safety rule that mutation testing can disable.
-    enum Rule;
     /// Rules whose removal the model checker detects.
     MODEL {
         LeadershipIsShort = "a leader shortens its election lease to TTL·(1−ρ)/(1+ρ), to allow for clock drift",
@@ -83,6 +79,31 @@ rules! {
         NewEpochResetsLag = "a new epoch resets a follower's lag, and invalidates a `follow` call in progress",
         LagCountsFromStart = "a follower measures its lag from the start of a `follow` call",
         FollowerReadChecksEpoch = "a follower checks its epoch again after a read",
+        DigestMatchesRoutes = "a leader renews a region set that was never listed to it only if its digest equals that of the routes",
+        UsedStorageIsNotExempted = "a storage that is in use in fencing mode admits no datanode that does not fence",
+        ExemptionEndsIfAllFence = "a storage's exemption from fencing mode ends only if all its datanodes fence",
+        ExemptionBarsOlder = "an exemption from fencing mode is stored in a format with which older versions refuse to lead",
+        SlowLeaderGetsTime = "a standby waits longer for a leader that has reported a lag",
+        SuccessorIsPrompt = "an overloaded leader hands over only to a standby without lag",
+        HandOverIsTriedOnce = "a leader does not hand over if its predecessor was overloaded too",
+        SlowStopIsNotUndone = "a migration is not rolled back after its source has replied that it is still stopping",
+        SlowStopOutlastsLease = "a migration waits beyond the lease while its source replies that it is still stopping",
+        SlowFlushIsAwaited = "a migration keeps renewing the lease while its source replies that it is still flushing",
+        LongLeaseIsRecordedFirst = "a leader grants a longer lease only after its term's record has that length",
+        LongLeaseIsWaitedFor = "a leader's waits and its term's record keep a longer length until the last such lease has expired",
+        LoweringCountsAtOnce = "a leader grants no longer lease while a write that lowers its term's record may take effect",
+        UnrecordedLeasesAreLong = "if the records of earlier terms may be lost, the wait covers the longest possible lease",
+        DroppedHoldersAreAwaited = "a keyspace gets no lease while a holder of a dropped keyspace with its name may have one",
+        DropCoversEarlierTerms = "the wait for a dropped keyspace's holder covers the leases of earlier terms",
+        DropIsRecordedFirst = "a leader stores that a drop is incomplete before it deletes a keyspace's routes",
+        DropOutlivesLeader = "after an incomplete drop, a new leader holds new keyspaces until earlier leases have expired",
+        HoldOutlivesLeader = "a new leader continues the hold of a keyspace that waits for a dropped one",
+        ColdLeaderHolds = "a leader that has not just heard its predecessor assumes a rollback of the store",
+        StampsShowRollback = "a stamp that the store lacks proves a rollback",
+        RollCallIsComplete = "a roll call releases a pool only if it has more witnesses than absent processes",
+        RollCallListens = "a roll call releases no pool during its first heartbeat interval",
+        WitnessIsRecorded = "only the process that the store records is a witness in a roll call",
+        HoldCoversOtherSettings = "the hold after a rollback covers the longest lease that a replica or a stamp names",
     }
     /// Rules whose removal the simulator detects.
     SIMULATION {
@@ -96,6 +117,19 @@ rules! {
         DeadlineAtWrite = "a datanode checks before each write that its lease has not expired",
         StopIsForGood = "a datanode that was told to stop writing under an epoch never writes under that epoch again",
         LaneAnswerIsSigned = "a datanode ignores a datagram with a wrong checksum",
+        CrashesQuarantine = "a region is held back after two processes have died while they opened it",
+        UnreachedPortCounts = "a port that has never worked counts against its datanode if the leader reaches other ports",
+        ExemptStorageWaits = "the regions of a storage that is exempt from fencing mode keep the lease rules",
+        PoolsAreApart = "the brake counts the datanodes of each storage apart from all others",
+        ReplacementsCancel = "a datanode that joins a pool cancels one that fell silent before, in the brake's count",
+        SiblingsMustWork = "a region's back-off grows only if most other regions of its pool work",
+        FailingWorkerIsRelieved = "a sidecar whose calls fail while another's succeed loses its regions and its readiness",
+        NewWorkerIsTried = "a new worker is ready only after a work call has succeeded, if other workers succeed",
+        BacklogIsNoSilence = "time during which the leader is behind its input does not count as a datanode's silence",
+        ProgressIsProof = "a replica that works through a backlog keeps its election lease, although its self-checks are late",
+        RelistWaitsForCalm = "a leader that steps down in an overload lists the store only after the overload",
+        LagLengthensLeases = "a leader that is far behind its input grants longer leases",
+        RequestNamesInstallation = "a datanode refuses a request that followed a route of another installation, or of a copy",
     }
     /// Rules whose removal ordinary tests detect.
     TESTS {
@@ -131,71 +165,6 @@ rules! {
         NoThirdDatanode = "a datanode is not evacuated if it became impaired soon after it received evacuated regions",
         EvacueesGoBack = "evacuated regions go back once if their new datanode becomes impaired",
         ProbationHolds = "an impaired datanode receives regions again only after it has worked for 60 s",
-    }
-    /// Rules that the interruption test (`sim/src/interruptions`) checks on a real storage.
-    INTERRUPTIONS {
-        FailedOpenCloses = "the SDK closes a region whose take-over failed",
-        WriterChecksEpoch = "the reference storage uses a writer's in-memory data only while that writer's epoch is the newest",
-        MarkNamesEpoch = "the marker of a completed take-over records the source region and the take-over's epoch",
-        TakerFencesEndedRegion = "a merge fences the source region even if the last process to open that region died while opening it",
-        DropFencesSource = "dropping a keyspace also fences the source of an unfinished take-over",
-        RestoreAdoptsRanges = "after a restore, the leader adopts newer key ranges from the storage",
-        RestoreFencesRegions = "after a restore, the leader fences stored regions that are missing from the snapshot",
-        TakeOverNeedsLease = "a region with a pending take-over does not write before its first lease",
-    }
-}
-
-rules! {
-    /// A further rule that mutation testing can disable.
-    #[doc(hidden)]
-    #[non_exhaustive]
-    enum Safeguard;
-    /// Rules whose removal the model checker detects.
-    MODEL {
-        DigestMatchesRoutes = "a leader renews a region set that was never listed to it only if its digest equals that of the routes",
-        UsedStorageIsNotExempted = "a storage that is in use in fencing mode admits no datanode that does not fence",
-        ExemptionEndsIfAllFence = "a storage's exemption from fencing mode ends only if all its datanodes fence",
-        ExemptionBarsOlder = "an exemption from fencing mode is stored in a format with which older versions refuse to lead",
-        SlowLeaderGetsTime = "a standby waits longer for a leader that has reported a lag",
-        SuccessorIsPrompt = "an overloaded leader hands over only to a standby without lag",
-        HandOverIsTriedOnce = "a leader does not hand over if its predecessor was overloaded too",
-        SlowStopIsNotUndone = "a migration is not rolled back after its source has replied that it is still stopping",
-        SlowStopOutlastsLease = "a migration waits beyond the lease while its source replies that it is still stopping",
-        SlowFlushIsAwaited = "a migration keeps renewing the lease while its source replies that it is still flushing",
-        LongLeaseIsRecordedFirst = "a leader grants a longer lease only after its term's record has that length",
-        LongLeaseIsWaitedFor = "a leader's waits and its term's record keep a longer length until the last such lease has expired",
-        LoweringCountsAtOnce = "a leader grants no longer lease while a write that lowers its term's record may take effect",
-        UnrecordedLeasesAreLong = "if the records of earlier terms may be lost, the wait covers the longest possible lease",
-        DroppedHoldersAreAwaited = "a keyspace gets no lease while a holder of a dropped keyspace with its name may have one",
-        DropCoversEarlierTerms = "the wait for a dropped keyspace's holder covers the leases of earlier terms",
-        DropIsRecordedFirst = "a leader stores that a drop is incomplete before it deletes a keyspace's routes",
-        DropOutlivesLeader = "after an incomplete drop, a new leader holds new keyspaces until earlier leases have expired",
-        HoldOutlivesLeader = "a new leader continues the hold of a keyspace that waits for a dropped one",
-        ColdLeaderHolds = "a leader that has not just heard its predecessor assumes a rollback of the store",
-        StampsShowRollback = "a stamp that the store lacks proves a rollback",
-        RollCallIsComplete = "a roll call releases a pool only if it has more witnesses than absent processes",
-        RollCallListens = "a roll call releases no pool during its first heartbeat interval",
-        WitnessIsRecorded = "only the process that the store records is a witness in a roll call",
-        HoldCoversOtherSettings = "the hold after a rollback covers the longest lease that a replica or a stamp names",
-    }
-    /// Rules whose removal the simulator detects.
-    SIMULATION {
-        CrashesQuarantine = "a region is held back after two processes have died while they opened it",
-        UnreachedPortCounts = "a port that has never worked counts against its datanode if the leader reaches other ports",
-        ExemptStorageWaits = "the regions of a storage that is exempt from fencing mode keep the lease rules",
-        PoolsAreApart = "the brake counts the datanodes of each storage apart from all others",
-        ReplacementsCancel = "a datanode that joins a pool cancels one that fell silent before, in the brake's count",
-        SiblingsMustWork = "a region's back-off grows only if most other regions of its pool work",
-        FailingWorkerIsRelieved = "a sidecar whose calls fail while another's succeed loses its regions and its readiness",
-        NewWorkerIsTried = "a new worker is ready only after a work call has succeeded, if other workers succeed",
-        BacklogIsNoSilence = "time during which the leader is behind its input does not count as a datanode's silence",
-        ProgressIsProof = "a replica that works through a backlog keeps its election lease, although its self-checks are late",
-        RelistWaitsForCalm = "a leader that steps down in an overload lists the store only after the overload",
-        LagLengthensLeases = "a leader that is far behind its input grants longer leases",
-        RequestNamesInstallation = "a datanode refuses a request that followed a route of another installation, or of a copy",
-    }
-    /// Rules whose removal ordinary tests detect.
-    TESTS {
         DisagreementStops = "a new client joins no cluster while its configured replicas belong to several",
         OwnClusterKeeps = "a client joins no copy while a replica of its own lineage responds",
         CopyMustBeConfigured = "a client joins a copy only through a configured address",
@@ -250,37 +219,38 @@ rules! {
         UncheckedRoutesAreHeld = "a restored route that the storage cannot confirm stays closed until an operator confirms it",
         DropFenceOutlivesLeader = "a new leader fences the regions that an interrupted drop of a keyspace has deleted",
     }
-    /// Rules that the interruption test checks on a real storage.
+    /// Rules that the interruption test (`sim/src/interruptions`) checks on a real storage.
     INTERRUPTIONS {
+        FailedOpenCloses = "the SDK closes a region whose take-over failed",
+        WriterChecksEpoch = "the reference storage uses a writer's in-memory data only while that writer's epoch is the newest",
+        MarkNamesEpoch = "the marker of a completed take-over records the source region and the take-over's epoch",
+        TakerFencesEndedRegion = "a merge fences the source region even if the last process to open that region died while opening it",
+        DropFencesSource = "dropping a keyspace also fences the source of an unfinished take-over",
+        RestoreAdoptsRanges = "after a restore, the leader adopts newer key ranges from the storage",
+        RestoreFencesRegions = "after a restore, the leader fences stored regions that are missing from the snapshot",
+        TakeOverNeedsLease = "a region with a pending take-over does not write before its first lease",
         OpenChecksServed = "the reference storage refuses to open or copy a region that lacks its last served state",
     }
 }
 
-impl Safeguard {
+impl Rule {
     /// Returns whether the code that implements the rule should run. Always true without the `mutations` feature.
     #[inline(always)]
     pub fn is_enabled(self) -> bool {
-        #[cfg(feature = "mutations")]
-        return !removed::is_safeguard_removed(self);
-        #[cfg(not(feature = "mutations"))]
-        true
+        carried(self, true, || false)
     }
 }
 
-/// Returns whether the code that implements a rule should run. Always true without the `mutations` feature.
-#[inline(always)]
-pub fn enabled(rule: Rule) -> bool {
-    switch::carried(rule, true, || false)
-}
-
 /// Marks a condition that a safety rule requires, and returns the condition unchanged.
+#[cfg(not(feature = "mutations"))]
 #[inline(always)]
-pub const fn holds(_rule: Rule, holds: bool) -> bool {
+pub fn holds(_rule: Rule, holds: bool) -> bool {
     holds
 }
 
 /// Marks a value that a safety rule determines, and returns the value unchanged. `_without` computes the
 /// value that mutation testing uses when the rule is disabled.
+#[cfg(not(feature = "mutations"))]
 #[inline(always)]
 pub fn carried<T>(_rule: Rule, value: T, _without: impl FnOnce() -> T) -> T {
     value
@@ -288,23 +258,14 @@ pub fn carried<T>(_rule: Rule, value: T, _without: impl FnOnce() -> T) -> T {
 
 /// Returns the clock drift bound ρ, in percent, unchanged. The model checker overrides it with a larger
 /// value, because its time advances in coarse ticks.
+#[cfg(not(feature = "mutations"))]
 #[inline(always)]
-pub const fn drift_percent(percent: u32) -> u32 {
+pub fn drift_percent(percent: u32) -> u32 {
     percent
 }
 
-/// The markers that this workspace calls, and that the `mutations` feature replaces. The functions of the same names in the
-/// parent module keep their released signatures in every build, so they cannot disable a rule.
-#[doc(hidden)]
-pub mod switch {
-    #[cfg(feature = "mutations")]
-    pub use super::removed::{carried, drift_percent, holds};
-    #[cfg(not(feature = "mutations"))]
-    pub use super::{carried, drift_percent, holds};
-}
-
 #[cfg(feature = "mutations")]
-pub use removed::{exercised, remove, remove_safeguard, set_drift_percent};
+pub use removed::{carried, drift_percent, exercised, holds, remove, set_drift_percent};
 
 /// Disables rules for the whole process: the one passed to [`remove`], or else those in the comma-separated
 /// `METASRV_WITHOUT` environment variable.
@@ -313,7 +274,7 @@ mod removed {
     use std::sync::LazyLock;
     use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-    use super::{Rule, Safeguard};
+    use super::Rule;
 
     /// Marker for "no rule is disabled". No rule has this discriminant.
     const NONE: u32 = u32::MAX;
@@ -323,7 +284,6 @@ mod removed {
 
     static NAMED: LazyLock<String> = LazyLock::new(|| std::env::var("METASRV_WITHOUT").unwrap_or_default());
     static REMOVED: AtomicU32 = AtomicU32::new(UNKNOWN);
-    static REMOVED_SAFEGUARD: AtomicU32 = AtomicU32::new(NONE);
     static DRIFT_PERCENT: AtomicU32 = AtomicU32::new(0);
     static EXERCISED: [AtomicBool; Rule::ALL.len()] = [const { AtomicBool::new(false) }; Rule::ALL.len()];
 
@@ -333,12 +293,6 @@ mod removed {
         for exercised in &EXERCISED {
             exercised.store(false, Ordering::SeqCst);
         }
-    }
-
-    /// Disables `safeguard`, and enables the one that an earlier call disabled.
-    #[doc(hidden)]
-    pub fn remove_safeguard(safeguard: Option<Safeguard>) {
-        REMOVED_SAFEGUARD.store(safeguard.map_or(NONE, |it| it as u32), Ordering::SeqCst);
     }
 
     /// Returns the rules that rejected a condition or changed a value since the last call of [`remove`].
@@ -378,17 +332,9 @@ mod removed {
         if is_removed(rule) { without } else { value }
     }
 
-    pub(super) fn is_safeguard_removed(safeguard: Safeguard) -> bool {
-        REMOVED_SAFEGUARD.load(Ordering::Relaxed) == safeguard as u32 || is_named(safeguard.name())
-    }
-
-    fn is_named(rule: &str) -> bool {
-        NAMED.split(',').any(|name| name == rule)
-    }
-
     fn is_removed(rule: Rule) -> bool {
         match REMOVED.load(Ordering::Relaxed) {
-            UNKNOWN => is_named(rule.name()),
+            UNKNOWN => NAMED.split(',').any(|name| name == rule.name()),
             removed => removed == rule as u32,
         }
     }

@@ -54,8 +54,6 @@ pub struct CandidateInfo {
     pub election_ttl: Duration,
     /// Length of the region leases that the candidate would grant as leader.
     pub region_lease: Duration,
-    /// Whether the candidate can take over a term that its predecessor started for it.
-    pub takes_begun_term: bool,
 }
 
 /// The reason a resigning leader cannot start a term for a successor. The next winner then starts its own
@@ -68,8 +66,6 @@ pub enum NoSuccessorReason {
     Alone,
     /// The next candidate's data cannot be decoded or is invalid.
     Unreadable,
-    /// The next candidate runs an older version that always starts its own term.
-    Older,
 }
 
 impl std::fmt::Display for NoSuccessorReason {
@@ -79,9 +75,6 @@ impl std::fmt::Display for NoSuccessorReason {
             NoSuccessorReason::Alone => "no other replica is in the election queue",
             NoSuccessorReason::Unreadable => {
                 "the record of the next replica in the election queue cannot be decoded"
-            }
-            NoSuccessorReason::Older => {
-                "the next replica in the election queue is too old for a direct handover"
             }
         })
     }
@@ -107,9 +100,6 @@ pub fn successor<'q>(
     if says.term > Term(0) || says.election_ttl.is_zero() || says.region_lease.is_zero() {
         return Err(NoSuccessorReason::Unreadable);
     }
-    if !says.takes_begun_term {
-        return Err(NoSuccessorReason::Older);
-    }
     Ok((next, says))
 }
 
@@ -120,14 +110,6 @@ pub fn successor<'q>(
 pub fn begun(in_own_key: Term, last: Term, record_is_own: bool) -> Option<Term> {
     (in_own_key > Term(0) && in_own_key == last && record_is_own).then_some(in_own_key)
 }
-
-// Names in released versions.
-#[doc(hidden)]
-pub use CandidateInfo as Says;
-#[doc(hidden)]
-pub use NoSuccessorReason as Nobody;
-#[doc(hidden)]
-pub use QueueEntry as Standing;
 
 #[cfg(test)]
 mod tests {
@@ -140,7 +122,7 @@ mod tests {
     }
 
     fn says() -> CandidateInfo {
-        CandidateInfo { term: Term(0), election_ttl: SECOND, region_lease: SECOND, takes_begun_term: true }
+        CandidateInfo { term: Term(0), election_ttl: SECOND, region_lease: SECOND }
     }
 
     fn standing(name: &str, create_revision: i64) -> QueueEntry {
@@ -177,7 +159,7 @@ mod tests {
         assert_eq!(successor(&fence("a", 5), &[standing("b", 4), leads("a", 5)]), not_first);
     }
 
-    /// Checks that no term is handed over if the next candidate is missing, invalid or too old a version. A
+    /// Checks that no term is handed over if the next candidate is missing or invalid. A
     /// later candidate never gets the term instead.
     #[test]
     fn who_would_not_understand_it_is_given_no_term() {
@@ -199,10 +181,6 @@ mod tests {
         assert_eq!(
             next(Some(CandidateInfo { region_lease: Duration::ZERO, ..says() })),
             Err(NoSuccessorReason::Unreadable)
-        );
-        assert_eq!(
-            next(Some(CandidateInfo { takes_begun_term: false, ..says() })),
-            Err(NoSuccessorReason::Older)
         );
     }
 

@@ -82,12 +82,6 @@ impl Writer {
         }
     }
 
-    /// The former name of [`Self::classify`], kept for programs written against a released version.
-    #[doc(hidden)]
-    pub fn of(contact: Contact, may_write: bool, standing: LeaseStatus) -> Writer {
-        Self::classify(contact, may_write, standing)
-    }
-
     /// Returns the stable name of this writer state, such as `in_doubt`.
     pub fn name(self) -> &'static str {
         match self {
@@ -267,14 +261,6 @@ cause_codes! {
     /// A new keyspace waits for the holders of a dropped keyspace with its name.
     DropPending = "drop_pending";
 }
-
-// Names in released versions.
-#[doc(hidden)]
-pub use LeaseStatus as Standing;
-#[doc(hidden)]
-pub use OPEN_TIMEOUT as OPENS_WITHIN;
-#[doc(hidden)]
-pub use WriterCounts as Census;
 
 #[cfg(test)]
 mod tests {

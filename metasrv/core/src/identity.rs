@@ -26,7 +26,6 @@ impl Identity {
     }
 
     /// Derives the identity of a store's content. `store` identifies the store itself, and is never copied with the content.
-    #[doc(hidden)]
     pub fn derive(installation: u64, restore_nonce: u64, prefix: &str, store: u64) -> Identity {
         let parts = [installation, restore_nonce, store].into_iter().chain(prefix.bytes().map(u64::from));
         let lineage = parts.fold(1, |mixed, part| mix64(mixed ^ part)).max(1);
@@ -131,7 +130,6 @@ impl InstallationPin {
     }
 
     /// Returns a new installation's id that the pin admits. Returns `None` if the pin has a whole id, which is in use.
-    #[doc(hidden)]
     pub fn draw(self, random: u64) -> Option<u64> {
         self.is_short.then(|| self.identity.installation | (random & OPEN_BITS).max(1))
     }

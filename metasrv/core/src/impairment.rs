@@ -15,12 +15,10 @@ mod guards;
 
 use std::time::Duration;
 
-#[doc(hidden)]
 pub use calls::Calls;
 pub use guards::{Decision, Guards, Hold, Member, Outage};
 
-use crate::guard::switch::holds;
-use crate::guard::{Rule, Safeguard};
+use crate::guard::{Rule, holds};
 use crate::placement::Exclusion;
 use crate::time::BootTime;
 
@@ -78,7 +76,7 @@ impl PortSurvey {
 
     /// Returns whether the evidence shows a firewall that blocks the leader alone.
     pub fn shows_firewall(&self) -> bool {
-        !self.reaches_a_port && self.sees_requests && Safeguard::RequestsShowFirewall.is_enabled()
+        !self.reaches_a_port && self.sees_requests && Rule::RequestsShowFirewall.is_enabled()
     }
 }
 
@@ -218,13 +216,11 @@ impl Vitals {
     }
 
     /// Records the calls in a sidecar's heartbeat.
-    #[doc(hidden)]
     pub fn record_calls(&mut self, calls: Option<Calls>) {
         self.calls = calls;
     }
 
     /// Returns the calls of a sidecar, or `None` for another datanode.
-    #[doc(hidden)]
     pub fn calls(&self) -> Option<Calls> {
         self.calls
     }
@@ -253,7 +249,7 @@ impl Vitals {
     ///
     /// A datanode without storage checks need not listen at all, so only its own history counts against it.
     pub fn judge_port(&mut self, survey: PortSurvey, is_rejected: bool, now: BootTime) {
-        let is_expected = match Safeguard::UnreachedPortCounts.is_enabled() {
+        let is_expected = match Rule::UnreachedPortCounts.is_enabled() {
             true => self.port_was_reached || (survey.has_reached_a_port && self.checks.is_some()),
             false => self.port_has_worked,
         };
@@ -271,7 +267,7 @@ impl Vitals {
         now: BootTime,
     ) {
         // One region's failures may be its own.
-        let is_fault = failing > 1 && failing > regions / 2 && Safeguard::FailedRequestsImpair.is_enabled();
+        let is_fault = failing > 1 && failing > regions / 2 && Rule::FailedRequestsImpair.is_enabled();
         self.requests = is_fault.then(|| Run::new(true, 1, since, now));
         self.succeeded_at = has_success.then_some(now).or(self.succeeded_at);
         self.update_probation(now);
@@ -279,7 +275,7 @@ impl Vitals {
 
     /// Records that an earlier leader has reached the datanode's port.
     pub fn inherit_port(&mut self) {
-        self.port_was_reached = Safeguard::ReachedPortsAreStored.is_enabled();
+        self.port_was_reached = Rule::ReachedPortsAreStored.is_enabled();
     }
 
     /// Forgets the evidence about the previous process. A restart does not end a probation.
@@ -346,7 +342,7 @@ impl Vitals {
     }
 
     /// Returns whether the datanode may receive regions. One that reports neither checks nor calls always may,
-    /// so that programs written for earlier versions behave as before.
+    /// because both are optional.
     pub fn fitness(&self) -> Fitness {
         match self.fault() {
             _ if self.calls.is_some_and(|calls| calls.keep_failing()) => Fitness::FailsRequests,

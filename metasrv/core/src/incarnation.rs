@@ -7,8 +7,7 @@
 
 use std::time::Duration;
 
-use crate::guard::Rule;
-use crate::guard::switch::{carried, holds};
+use crate::guard::{Rule, carried, holds};
 use crate::id::Incarnation;
 use crate::time::BootTime;
 
@@ -181,12 +180,6 @@ pub enum Holds {
     /// At least one region is routed to the node.
     Regions,
 }
-
-// Names in released versions.
-#[doc(hidden)]
-pub use AdmissionStatus as Standing;
-#[doc(hidden)]
-pub use may_replace as may_follow;
 
 #[cfg(test)]
 mod tests {

@@ -6,8 +6,7 @@
 
 use std::fmt;
 
-use crate::guard::Rule;
-use crate::guard::switch::carried;
+use crate::guard::{Rule, carried};
 use crate::id::Epoch;
 
 /// Maximum length of a region's boundary key, in bytes.
@@ -20,7 +19,6 @@ pub const HASH_BYTES: usize = 8;
 pub const MAX_INITIAL_REGIONS: usize = 10_000;
 
 /// Maximum number of regions with which a sidecar's certificate creates its keyspace.
-#[doc(hidden)]
 pub const MAX_SIDECAR_REGIONS: usize = 1_024;
 
 /// Maximum number of key rules, and of remembered regions, that a sidecar reports.
@@ -205,14 +203,6 @@ pub fn split_epoch(parent: Epoch) -> Epoch {
 pub fn merged_epoch(left: Epoch, right: Epoch) -> Epoch {
     carried(Rule::MergeExceedsBothEpochs, left.max(right).next(), || left.next())
 }
-
-// Names in released versions.
-#[doc(hidden)]
-pub use InvalidKeyspace as Unfit;
-#[doc(hidden)]
-pub use MAX_INITIAL_REGIONS as MOST_REGIONS;
-#[doc(hidden)]
-pub use find_gap_or_overlap as flaw;
 
 /// Returns the number of regions per datanode that a hash keyspace gets by default, and at which automatic merges
 /// stop. Sixteen can be balanced by moving only a few of them. On a bucket, each busy region costs money.

@@ -4,8 +4,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::guard::Rule;
-use crate::guard::switch::holds;
+use crate::guard::{Rule, holds};
 use crate::id::Epoch;
 use crate::time::BootTime;
 use crate::timing;

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use crate::guard::Safeguard;
+use crate::guard::Rule;
 use crate::time::BootTime;
 use crate::timing::grant_wait;
 
@@ -72,8 +72,8 @@ impl LeaseLength {
     /// Requests leases of the length `wanted`. Call this regularly, and with a time that is not before any grant.
     pub fn want(&mut self, wanted: Duration, now: BootTime) {
         let granted =
-            if Safeguard::LongLeaseIsRecordedFirst.is_enabled() { wanted.min(self.recorded) } else { wanted };
-        if granted < self.granted && Safeguard::LongLeaseIsWaitedFor.is_enabled() {
+            if Rule::LongLeaseIsRecordedFirst.is_enabled() { wanted.min(self.recorded) } else { wanted };
+        if granted < self.granted && Rule::LongLeaseIsWaitedFor.is_enabled() {
             self.longest_until = self.longest_until.max(now + grant_wait(self.granted));
         }
         self.longest = if now < self.longest_until { self.longest.max(granted) } else { granted };
@@ -95,7 +95,7 @@ impl LeaseLength {
     /// be in flight.
     pub fn begin_write(&mut self) -> Option<Duration> {
         let length = self.next_write()?;
-        if Safeguard::LoweringCountsAtOnce.is_enabled() {
+        if Rule::LoweringCountsAtOnce.is_enabled() {
             self.recorded = self.recorded.min(length);
         }
         self.is_unconfirmed = true;

@@ -40,8 +40,7 @@ use std::ops::Deref;
 
 use crate::digest::Digest;
 use crate::grant::{Decision, Reported, decide};
-use crate::guard::switch::{carried, holds};
-use crate::guard::{Rule, Safeguard};
+use crate::guard::{Rule, carried, holds};
 use crate::id::{Epoch, Incarnation, RegionId};
 use crate::procedure::instruction::{HeldAs, OpenRegion};
 use crate::region_map::RegionMap;
@@ -220,7 +219,7 @@ impl<R: Route> NodeRegions<R> {
         let mut routes = self.routes.iter();
         let mut is_next = |(region, held): (RegionId, OpenRegion)| {
             let next = routes.next();
-            next.is_some_and(|(routed, route)| *routed == region && held == as_leader(route))
+            next.is_some_and(|(routed, route)| *routed == region && held == as_writer(route))
         };
         let is_as_routed = all.clone().all(&mut is_next) && routes.next().is_none();
         let mut known =
@@ -240,11 +239,10 @@ impl<R: Route> NodeRegions<R> {
 
     /// Records that `process` holds exactly the routed regions, if `stated` is their digest. Otherwise changes
     /// nothing. Call this for a handshake without a list, before [`NodeRegions::changed`].
-    #[doc(hidden)]
     pub fn resume(&mut self, process: Incarnation, stated: Digest) {
         let routed =
-            Digest::from_regions(self.routes.iter().map(|(region, route)| (*region, as_leader(route))));
-        if routed == stated || !Safeguard::DigestMatchesRoutes.is_enabled() {
+            Digest::from_regions(self.routes.iter().map(|(region, route)| (*region, as_writer(route))));
+        if routed == stated || !Rule::DigestMatchesRoutes.is_enabled() {
             let (missing, extra) = (BTreeSet::new(), BTreeMap::new());
             self.diff = Some(HoldingsDiff { process, digest: stated, missing, extra });
         }
@@ -290,7 +288,7 @@ impl<R: Route> NodeRegions<R> {
             return Some(*held);
         }
         let route = self.routes.get(&region).filter(|_| !known.missing.contains(&region))?;
-        Some(as_leader(route))
+        Some(as_writer(route))
     }
 
     /// Records the reported role and epoch of a region, and updates the digest. `None` means that the process
@@ -312,7 +310,7 @@ impl<R: Route> NodeRegions<R> {
     fn classify_region(&mut self, region: RegionId, held: Option<OpenRegion>) {
         let Some(known) = &mut self.diff else { return };
         let routed = self.routes.get(&region).map(Route::epoch);
-        let as_routed = |held: OpenRegion| held.role == HeldAs::Leader && routed == Some(held.epoch);
+        let as_routed = |held: OpenRegion| held.role == HeldAs::Writer && routed == Some(held.epoch);
         match held {
             Some(held) if !as_routed(held) => known.extra.insert(region, held),
             Some(_) | None => known.extra.remove(&region),
@@ -433,8 +431,8 @@ impl<R: Route> NodeRegions<R> {
 }
 
 /// Returns the role and epoch of a region that is held exactly as routed.
-fn as_leader(route: &impl Route) -> OpenRegion {
-    OpenRegion { role: HeldAs::Leader, epoch: route.epoch() }
+fn as_writer(route: &impl Route) -> OpenRegion {
+    OpenRegion { role: HeldAs::Writer, epoch: route.epoch() }
 }
 
 #[cfg(test)]

@@ -14,8 +14,7 @@
 
 use std::time::Duration;
 
-use crate::guard::switch::carried;
-use crate::guard::{Rule, Safeguard};
+use crate::guard::{Rule, carried};
 use crate::id::Term;
 use crate::lease_length;
 use crate::timing::{self, Timing};
@@ -71,9 +70,8 @@ pub fn takeover_wait(records: &[TermNumbers], last: Term, own: &Timing) -> Durat
 }
 
 /// Returns for how long the leases of a leader with these settings may stay valid, if its record cannot be trusted.
-#[doc(hidden)]
 pub fn unrecorded_wait(election_ttl: Duration, region_lease: Duration) -> Duration {
-    let is_long = Safeguard::UnrecordedLeasesAreLong.is_enabled();
+    let is_long = Rule::UnrecordedLeasesAreLong.is_enabled();
     timing::takeover_wait(
         election_ttl,
         if is_long { lease_length::longest(region_lease) } else { region_lease },

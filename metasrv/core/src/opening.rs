@@ -66,11 +66,6 @@ impl Openings {
         *self = Openings::default();
     }
 
-    #[doc(hidden)]
-    pub fn begin_anew(&mut self) {
-        self.reset()
-    }
-
     /// Records that a region was routed to the node. The next heartbeat response names the region, unless the
     /// node has a long backlog. Resending the backlog after each transaction of a large failover would slow
     /// the node down, and so lengthen the backlog.
@@ -81,11 +76,6 @@ impl Openings {
     /// Returns whether an open instruction was sent to the node since the last reset.
     pub fn any_sent(&self) -> bool {
         self.sent_at.is_some()
-    }
-
-    #[doc(hidden)]
-    pub fn were_told(&self) -> bool {
-        self.any_sent()
     }
 }
 

@@ -112,9 +112,5 @@ impl<O: PartialEq> Terms<O> {
     }
 }
 
-// Names in released versions.
-#[doc(hidden)]
-pub use SPARE_REUSE_THRESHOLD as MANY;
-
 #[cfg(test)]
 mod tests;

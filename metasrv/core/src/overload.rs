@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use crate::guard::Safeguard;
+use crate::guard::Rule;
 use crate::id::Term;
 use crate::suspicion::STABLE_TERM_DURATION;
 use crate::time::BootTime;
@@ -78,7 +78,7 @@ impl Lag {
             self.shed(now);
         }
         // A datanode learns of the new term from a late response, or from a standby after twice the lag.
-        if lag >= FAR_BEHIND && Safeguard::PredecessorDrains.is_enabled() {
+        if lag >= FAR_BEHIND && Rule::PredecessorDrains.is_enabled() {
             self.drains_until = now + lag.saturating_mul(2).min(MAX_DRAIN);
         }
     }
@@ -90,7 +90,7 @@ impl Lag {
 
     /// Starts or prolongs shedding.
     pub fn shed(&mut self, now: BootTime) {
-        if !std::mem::replace(&mut self.is_shedding, Safeguard::BacklogSlowsPace.is_enabled()) {
+        if !std::mem::replace(&mut self.is_shedding, Rule::BacklogSlowsPace.is_enabled()) {
             self.hold =
                 if self.may_relapse(now) { self.hold.saturating_mul(2).min(HOLDS.1) } else { HOLDS.0 };
         }
@@ -113,7 +113,6 @@ impl Lag {
     }
 
     /// Returns whether the replica has shed so recently that it is unknown whether it bears its normal load.
-    #[doc(hidden)]
     pub fn may_relapse(&self, now: BootTime) -> bool {
         self.shed_until.is_some_and(|ended| now.since(ended) < RELAPSE_TIME)
     }
@@ -148,12 +147,12 @@ impl Relief {
     pub fn is_wanted(&self, now: BootTime) -> bool {
         self.is_far_behind
             && now.since(self.since) >= HAND_OVER_AFTER
-            && !(self.was_tried && Safeguard::HandOverIsTriedOnce.is_enabled())
+            && !(self.was_tried && Rule::HandOverIsTriedOnce.is_enabled())
     }
 
     /// Returns whether the leader should hand over to a standby with this peak lag.
     pub fn should_hand_over(&self, standby_lag: Duration, now: BootTime) -> bool {
-        self.is_wanted(now) && (standby_lag < PROMPT || !Safeguard::SuccessorIsPrompt.is_enabled())
+        self.is_wanted(now) && (standby_lag < PROMPT || !Rule::SuccessorIsPrompt.is_enabled())
     }
 }
 

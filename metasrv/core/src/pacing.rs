@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use crate::guard::Safeguard;
+use crate::guard::Rule;
 use crate::lease_length::{self, MAX_FACTOR};
 use crate::overload::FAR_BEHIND;
 use crate::suspicion::BASE_SILENCE_TIMEOUT;
@@ -35,7 +35,6 @@ const CROWD: usize = 500;
 const DANGEROUS_LAG_DIVISOR: u32 = 5;
 
 /// Returns for how long `nodes` nodes should wait for a response before they query the standbys. Zero leaves that to them.
-#[doc(hidden)]
 pub fn response_deadline(nodes: usize, is_shedding: bool, interval: Duration) -> Duration {
     if is_shedding && nodes > SHEDDING_FULL_RATE_NODES {
         interval.max(BASE_SILENCE_TIMEOUT)
@@ -48,7 +47,6 @@ pub fn response_deadline(nodes: usize, is_shedding: bool, interval: Duration) ->
 }
 
 /// Returns the settings from which a leader that sheds computes its heartbeat interval.
-#[doc(hidden)]
 pub fn while_shedding(timing: &Timing) -> Timing {
     Timing { full_rate_nodes: timing.full_rate_nodes.min(SHEDDING_FULL_RATE_NODES), ..*timing }
 }
@@ -61,7 +59,6 @@ pub fn interval(timing: &Timing, nodes: usize, present: Duration) -> Duration {
 }
 
 /// Returns the region lease that allows the interval for a fleet of `nodes` nodes. `present` is the current lease.
-#[doc(hidden)]
 pub fn lease(timing: &Timing, nodes: usize, present: Duration) -> Duration {
     let needed = |nodes| {
         let mut leases = (1..MAX_FACTOR).map(|factor| timing.region_lease.saturating_mul(factor));
@@ -73,10 +70,9 @@ pub fn lease(timing: &Timing, nodes: usize, present: Duration) -> Duration {
 }
 
 /// Returns the region lease for a leader that is behind its input by `lag`.
-#[doc(hidden)]
 pub fn lease_under_load(timing: &Timing, nodes: usize, lag: Duration) -> Duration {
     let is_in_danger = lag >= FAR_BEHIND.max(timing.region_lease / DANGEROUS_LAG_DIVISOR);
-    if is_in_danger && Safeguard::LagLengthensLeases.is_enabled() {
+    if is_in_danger && Rule::LagLengthensLeases.is_enabled() {
         lease_length::longest(timing.region_lease)
     } else {
         lease(&while_shedding(timing), nodes, Duration::ZERO)
@@ -103,14 +99,9 @@ fn uncapped_interval(timing: &Timing, nodes: usize) -> Duration {
 }
 
 /// Returns the longest heartbeat interval for a node whose leases have the length `timing.region_lease`.
-#[doc(hidden)]
 pub fn max_interval(timing: &Timing) -> Duration {
     (timing.region_lease.saturating_mul(MAX_INTERVAL_PERCENT) / 100).max(timing.heartbeat_interval)
 }
-
-// Names in released versions.
-#[doc(hidden)]
-pub use is_interval_capped as is_at_its_end;
 
 #[cfg(test)]
 mod tests {

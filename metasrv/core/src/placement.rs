@@ -16,19 +16,16 @@
 //! A node that lists keyspaces receives only regions of those keyspaces, and plain regions of a group with
 //! one of those names.
 
-mod balance;
 mod explain;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
-#[doc(hidden)]
-pub use balance::{Limits, Move, rebalance};
 pub use explain::{Explanation, Outcome, Rule, describe_exclusions, explain, may_share_storage};
 
 use crate::detector::Health;
 use crate::guard;
-use crate::guard::switch::{carried, holds};
+use crate::guard::{carried, holds};
 use crate::id::NodeId;
 use crate::impairment::Fitness;
 
@@ -207,12 +204,6 @@ impl Load {
     pub fn halfway_to_next(regions: usize, weight: u32) -> Load {
         Load::from_regions(regions.saturating_mul(2).saturating_add(1), u64::from(weight) * 2)
     }
-
-    /// The former name of [`Self::from_regions`], kept for programs written against a released version.
-    #[doc(hidden)]
-    pub fn of(regions: usize, weight: u64) -> Load {
-        Self::from_regions(regions, weight)
-    }
 }
 
 /// The number of regions of one group on each node, including regions that are moving to the node.
@@ -343,7 +334,6 @@ pub fn admit_last_resorts(candidates: &mut [Candidate]) {
 }
 
 /// Lifts [`Exclusion::FailsToOpen`] in each storage that has no eligible node. Returns whether that changed anything.
-#[doc(hidden)]
 pub fn admit_failing_openers(candidates: &mut [Candidate]) -> bool {
     if candidates.iter().all(|candidate| !candidate.fails_to_open) {
         return false;
@@ -438,7 +428,6 @@ impl<'a> Placer<'a> {
     }
 
     /// Returns the candidates with the regions that were placed so far as incoming, to explain why no more fit.
-    #[doc(hidden)]
     pub fn filled_candidates(&self) -> Vec<Candidate> {
         let fill = |(candidate, placed): (&Candidate, &usize)| Candidate {
             incoming: candidate.incoming.saturating_add(*placed),

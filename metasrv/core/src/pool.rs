@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::failover_brake::{BrakeDecision, FailoverBrake, FleetHealth, Limits, PauseReason};
-use crate::guard::Safeguard;
+use crate::guard::Rule;
 use crate::id::{ClusterId, NodeId};
 use crate::time::BootTime;
 
@@ -36,8 +36,7 @@ pub struct PoolKey {
 impl PoolKey {
     /// Returns the pool of a datanode.
     pub fn new(cluster: ClusterId, storage: &Arc<str>) -> PoolKey {
-        let storage =
-            if Safeguard::PoolsAreApart.is_enabled() { Arc::clone(storage) } else { Arc::default() };
+        let storage = if Rule::PoolsAreApart.is_enabled() { Arc::clone(storage) } else { Arc::default() };
         PoolKey { cluster, storage }
     }
 
@@ -81,7 +80,7 @@ impl Census {
     /// Adds a member that is silent without a known cause, and has regions or had some a moment ago. With
     /// `can_expire`, it is awaited only for a limited time.
     pub fn add_silent(&mut self, node: NodeId, heard: Moment, can_expire: bool, silence: Duration) {
-        let can_expire = can_expire && Safeguard::AutomaticIdsExpire.is_enabled();
+        let can_expire = can_expire && Rule::AutomaticIdsExpire.is_enabled();
         self.silent.push((heard, node, can_expire.then_some(silence)));
     }
 }
@@ -144,7 +143,7 @@ impl Pool {
         let still_silent: BTreeSet<NodeId> = silent.iter().map(|(_, node, _)| *node).collect();
         self.replaced.retain(|node, _| still_silent.contains(node));
         let used: BTreeSet<NodeId> = self.replaced.values().copied().collect();
-        newcomers.retain(|(_, node)| !used.contains(node) && Safeguard::ReplacementsCancel.is_enabled());
+        newcomers.retain(|(_, node)| !used.contains(node) && Rule::ReplacementsCancel.is_enabled());
         newcomers.sort_unstable();
         silent.sort_unstable();
         let mut newcomers = newcomers.iter();
@@ -176,8 +175,7 @@ impl Pool {
     pub fn decide(&self, common: &FailoverBrake, in_flight: usize, now: BootTime) -> BrakeDecision {
         match common.with_counts_of(&self.brake).verdict(in_flight, now) {
             BrakeDecision::Paused { why }
-                if !matches!(why, PauseReason::Operator { .. })
-                    && Safeguard::ExitPassesBrake.is_enabled() =>
+                if !matches!(why, PauseReason::Operator { .. }) && Rule::ExitPassesBrake.is_enabled() =>
             {
                 BrakeDecision::ReapedOnly {
                     at_most: Limits::default().at_once.saturating_sub(in_flight),

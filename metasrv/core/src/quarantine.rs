@@ -36,7 +36,7 @@ use std::time::Duration;
 
 pub use failures::{FailureRecord, Failures};
 
-use crate::guard::Safeguard;
+use crate::guard::Rule;
 use crate::id::{Incarnation, NodeKey};
 use crate::time::BootTime;
 
@@ -284,7 +284,7 @@ impl CrashRecord {
 
     /// Returns whether a region that was never held has waited too long for its batch.
     fn is_overdue(&self, now: BootTime) -> bool {
-        self.level == 0 && now.since(self.died_at) >= SEARCH_TIME && Safeguard::SearchIsLimited.is_enabled()
+        self.level == 0 && now.since(self.died_at) >= SEARCH_TIME && Rule::SearchIsLimited.is_enabled()
     }
 
     /// Applies an observation. Returns whether the record is still needed.
@@ -302,7 +302,7 @@ impl CrashRecord {
             // A datanode that was only cut off still has the region.
             _ if loaded.is_some() => self.phase = Phase::Admitted { since: now, loaded_at: loaded },
             Phase::Held { until } => {
-                if now >= *until && (seen.has_backup || !Safeguard::LastDatanodeIsSpared.is_enabled()) {
+                if now >= *until && (seen.has_backup || !Rule::LastDatanodeIsSpared.is_enabled()) {
                     self.phase = Phase::Queued;
                 }
             }
@@ -380,7 +380,7 @@ impl<K: Copy + Ord> Crashes<K> {
             let is_small = was_small && victim.bytes <= SMALL_BYTES;
             let has_survived =
                 is_loaded && loaded_at.is_some_and(|at| victim.alive_at.since(at) >= SMALL_PROOF_TIME);
-            if is_small && has_survived && Safeguard::SmallRegionsProveSooner.is_enabled() {
+            if is_small && has_survived && Rule::SmallRegionsProveSooner.is_enabled() {
                 *record = CrashRecord { is_small, ..CrashRecord::new(victim, now) };
                 continue;
             }
@@ -397,7 +397,7 @@ impl<K: Copy + Ord> Crashes<K> {
                 suspicion: (!is_loaded, bytes.max(record.suspicion.1), loaded_at.or(Some(now))),
                 ..CrashRecord::new(victim, now)
             };
-            if record.strikes >= SUSPECT_STRIKES && Safeguard::CrashesQuarantine.is_enabled() {
+            if record.strikes >= SUSPECT_STRIKES && Rule::CrashesQuarantine.is_enabled() {
                 suspects.push((record.suspicion, key));
             }
         }
@@ -413,7 +413,7 @@ impl<K: Copy + Ord> Crashes<K> {
             held_siblings += usize::from(record.level > 0 && prime.is_some_and(|(_, prime)| prime != *key));
             if !exposed.contains(key) {
                 record.may_share_cause |= prime.is_some() && record.is_waiting();
-                if !is_explained && Safeguard::OtherDeathsExcuse.is_enabled() {
+                if !is_explained && Rule::OtherDeathsExcuse.is_enabled() {
                     record.excuse(now);
                 }
             }
@@ -425,9 +425,7 @@ impl<K: Copy + Ord> Crashes<K> {
             self.records.entry(*key).and_modify(|record| record.phase = Phase::Queued);
         }
         let record = self.records.get_mut(&key)?;
-        if victim.working_regions <= held_siblings.saturating_mul(2)
-            && Safeguard::SiblingsMustWork.is_enabled()
-        {
+        if victim.working_regions <= held_siblings.saturating_mul(2) && Rule::SiblingsMustWork.is_enabled() {
             record.hold(record.level.max(1), now);
             return Some(key);
         }
@@ -442,7 +440,7 @@ impl<K: Copy + Ord> Crashes<K> {
 
     /// Takes back the deaths of processes that have turned out to be alive. A region that is then no suspect stops waiting.
     pub fn revoke_deaths(&mut self, alive: &BTreeSet<(NodeKey, Incarnation)>) {
-        for record in self.records.values_mut().filter(|_| Safeguard::ReturnRevokesStrikes.is_enabled()) {
+        for record in self.records.values_mut().filter(|_| Rule::ReturnRevokesStrikes.is_enabled()) {
             for _ in record.victims.iter_mut().filter_map(|victim| victim.take_if(|it| alive.contains(it))) {
                 record.strikes = record.strikes.saturating_sub(1);
                 if record.strikes < SUSPECT_STRIKES {
@@ -472,7 +470,7 @@ impl<K: Copy + Ord> Crashes<K> {
 
     /// Forgets a region after a completed migration, in which two processes have survived it.
     pub fn record_migration(&mut self, key: &K) {
-        if !self.is_waiting(key) && Safeguard::MigrationProves.is_enabled() {
+        if !self.is_waiting(key) && Rule::MigrationProves.is_enabled() {
             self.records.remove(key);
             self.survived.remove(key);
         }
@@ -529,7 +527,7 @@ impl<K: Copy + Ord> Crashes<K> {
                 ));
             }
         }
-        let is_apart = Safeguard::SuspectsOpenApart.is_enabled();
+        let is_apart = Rule::SuspectsOpenApart.is_enabled();
         let mut admitted = Vec::new();
         for (node, mut waiting) in queued.into_iter().filter(|(node, _)| !is_apart || !busy.contains(node)) {
             waiting.sort_unstable();
@@ -551,7 +549,7 @@ impl<K: Copy + Ord> Crashes<K> {
             }
         }
         recovered_pools.retain(|pool| !self.has_single_cause(*pool));
-        if !recovered_pools.is_empty() && Safeguard::RecoveryIsShared.is_enabled() {
+        if !recovered_pools.is_empty() && Rule::RecoveryIsShared.is_enabled() {
             let siblings = self.records.iter_mut().filter(|(_, it)| recovered_pools.contains(&it.pool));
             admitted
                 .extend(siblings.filter_map(|(key, it)| it.share_recovery(now).then_some((*key, it.node))));

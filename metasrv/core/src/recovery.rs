@@ -21,22 +21,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::id::{Epoch, RegionId};
 
 /// Amount by which a restore or a recovery raises the term.
-#[doc(hidden)]
 pub const RESTORE_TERM_MARGIN: u64 = 10_000;
 
 /// Amount by which a restore or a recovery raises the epochs.
-#[doc(hidden)]
 pub const RESTORE_EPOCH_MARGIN: u64 = 1_000_000;
 
 /// Returns whether a restore or a recovery has raised this epoch. A region that was created since begins at 1 again.
-#[doc(hidden)]
 pub fn is_recovered(epoch: Epoch) -> bool {
     epoch.0 > RESTORE_EPOCH_MARGIN
 }
 
 /// Returns whether a route is known to mean the stored region with its id: it has served before, or a restore or a
 /// recovery has adopted it. Only such a route may bind a storage that has lost the record of its installation.
-#[doc(hidden)]
 pub fn adopts(epoch: Epoch, has_served: bool) -> bool {
     has_served || is_recovered(epoch)
 }
@@ -207,7 +203,6 @@ fn owner<'a>(
 }
 
 /// A region that [`plan`] has chosen, with what the storage's listing has about it.
-#[doc(hidden)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Candidate {
     /// Id of the region.
@@ -223,7 +218,6 @@ pub struct Candidate {
 }
 
 /// The entry of a region in a storage's listing.
-#[doc(hidden)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Listed {
     /// The highest epoch under which the region was opened or fenced.
@@ -253,7 +247,6 @@ impl Candidate {
 }
 
 /// The reason why another region may have newer values of a region's keys.
-#[doc(hidden)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Doubt {
     /// The listing lacks the region, so its splits and merges are unknown.
@@ -268,7 +261,6 @@ pub enum Doubt {
 ///
 /// `has_unknown_taker` means that a region with an unknown range may have taken keys over: the storage has a region
 /// without ranges that is newer than the snapshot, or [`plan`] has found keys that were given up.
-#[doc(hidden)]
 pub fn doubts(candidates: &[Candidate], has_unknown_taker: bool) -> Vec<Option<Doubt>> {
     let unrecorded = candidates.iter().find(|it| it.is_unrecorded()).map(|it| Doubt::Unrecorded(it.region));
     // No merge ends the first region. If no split explains its fence either, the whole keyspace was fenced, as by a drop.

@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::guard::Safeguard;
+use crate::guard::Rule;
 use crate::id::{Incarnation, NodeKey};
 use crate::older_leases::unrecorded_wait;
 use crate::timing::MAX_LEASE;
@@ -38,7 +38,7 @@ impl Doubt {
     pub fn after(silence: Option<Duration>, election_ttl: Duration) -> Doubt {
         // A failover takes up to one TTL. Restoring etcd takes longer than the rest.
         let is_warm = silence.is_some_and(|silence| silence <= election_ttl.saturating_mul(2));
-        if is_warm || !Safeguard::ColdLeaderHolds.is_enabled() { Doubt::None } else { Doubt::Cold }
+        if is_warm || !Rule::ColdLeaderHolds.is_enabled() { Doubt::None } else { Doubt::Cold }
     }
 }
 
@@ -64,7 +64,7 @@ struct Attendance {
 
 impl Attendance {
     fn suffices(&self) -> bool {
-        self.absent == 0 || self.witnesses > self.absent || !Safeguard::RollCallIsComplete.is_enabled()
+        self.absent == 0 || self.witnesses > self.absent || !Rule::RollCallIsComplete.is_enabled()
     }
 }
 
@@ -98,7 +98,7 @@ impl<P: Ord + Clone> RollCall<P> {
     /// Counts a process as a witness, if it is the recorded one. Judge its stamp first.
     pub fn record_return(&mut self, node: NodeKey, process: Incarnation) {
         let recorded = self.absent.get(&node).map(|(recorded, _)| *recorded);
-        let process = recorded.filter(|_| !Safeguard::WitnessIsRecorded.is_enabled()).unwrap_or(process);
+        let process = recorded.filter(|_| !Rule::WitnessIsRecorded.is_enabled()).unwrap_or(process);
         if let Some(pool) = self.strike_off(node, process) {
             pool.witnesses += 1;
             self.has_witness = true;
@@ -134,7 +134,7 @@ impl<P: Ord + Clone> RollCall<P> {
 
     /// Makes the hold cover the leases of a leader that needs this `wait`.
     pub fn cover(&mut self, wait: Duration) {
-        if Safeguard::HoldCoversOtherSettings.is_enabled() {
+        if Rule::HoldCoversOtherSettings.is_enabled() {
             self.wait = self.wait.max(wait.min(unrecorded_wait(MAX_LEASE, MAX_LEASE)));
         }
     }
@@ -150,7 +150,7 @@ impl<P: Ord + Clone> RollCall<P> {
     }
 
     fn holds_if(&self, elapsed: Duration, lacks_witnesses: impl FnOnce() -> bool) -> bool {
-        let is_listening = elapsed < self.grace && Safeguard::RollCallListens.is_enabled();
+        let is_listening = elapsed < self.grace && Rule::RollCallListens.is_enabled();
         elapsed < self.wait
             && match self.doubt {
                 Doubt::None => false,

@@ -12,7 +12,7 @@ pub const SERVER_INSTANCE_PREFIX: &str = "server/";
 /// A durable state of a region. States are ordered by epoch, and then by position.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 #[non_exhaustive]
-pub struct Served {
+pub struct DurableState {
     /// The epoch under which the region was opened for writing.
     pub epoch: Epoch,
     /// The position of the last acknowledged write, in a unit that the storage chooses. It never falls within an
@@ -20,14 +20,14 @@ pub struct Served {
     pub position: u64,
 }
 
-impl Served {
+impl DurableState {
     /// Creates a state.
-    pub const fn new(epoch: Epoch, position: u64) -> Served {
-        Served { epoch, position }
+    pub const fn new(epoch: Epoch, position: u64) -> DurableState {
+        DurableState { epoch, position }
     }
 
     /// Returns whether a storage in the state `stored` lacks this state.
-    pub fn is_missing_from(self, stored: Served) -> bool {
+    pub fn is_missing_from(self, stored: DurableState) -> bool {
         stored < self
     }
 }
@@ -36,7 +36,11 @@ impl Served {
 /// epoch than the route's `epoch`.
 ///
 /// A report of another epoch does not count: an operator may have given up that state since.
-pub fn required(epoch: Epoch, routed: Option<Served>, reported: Option<Served>) -> Option<Served> {
+pub fn required(
+    epoch: Epoch,
+    routed: Option<DurableState>,
+    reported: Option<DurableState>,
+) -> Option<DurableState> {
     reported.filter(|reported| reported.epoch == epoch).or(routed)
 }
 
@@ -44,8 +48,8 @@ pub fn required(epoch: Epoch, routed: Option<Served>, reported: Option<Served>) 
 mod tests {
     use super::*;
 
-    fn state(epoch: u64, position: u64) -> Served {
-        Served::new(Epoch(epoch), position)
+    fn state(epoch: u64, position: u64) -> DurableState {
+        DurableState::new(Epoch(epoch), position)
     }
 
     #[test]

@@ -72,16 +72,11 @@ impl Sharding {
         self.memory.last_round().is_none_or(|last| now.since(last) >= ROUND)
     }
 
-    /// Runs one planning round, and returns the steps to execute. Takes O(n log n) for n regions.
+    /// Runs one planning round, and returns the steps to execute that `constraints` allow. Takes O(n log n) for n regions.
     ///
     /// The steps in [`Advice::steps`] count as started. A step that is not executed, for any reason, is
     /// planned again if it is still worthwhile.
-    pub fn round(&mut self, view: &View<'_>, now: BootTime) -> Advice {
-        self.round_within(view, &Constraints::default(), now)
-    }
-
-    /// Like [`Sharding::round`], without the steps that `constraints` rule out.
-    pub fn round_within(&mut self, view: &View<'_>, constraints: &Constraints, now: BootTime) -> Advice {
+    pub fn round(&mut self, view: &View<'_>, constraints: &Constraints, now: BootTime) -> Advice {
         let elapsed = self.memory.last_round().map_or(Duration::ZERO, |last| now.since(last));
         self.memory.observe(view.keyspaces, now);
         self.budget.refund(self.memory.take_undone());
@@ -120,7 +115,6 @@ impl Sharding {
 
     /// Returns the pause of a keyspace whose storage had too little load in the last round. [`Advice::still`] has such a
     /// pause only if all keyspaces do.
-    #[doc(hidden)]
     pub fn quiet(&self, keyspace: u64) -> Option<SchedulingPause> {
         self.quiet.get(&keyspace).copied()
     }
@@ -161,14 +155,6 @@ impl Sharding {
         self.memory.found_bound(region, found, now);
     }
 }
-
-// Names in released versions.
-#[doc(hidden)]
-pub use SchedulingPause as Still;
-#[doc(hidden)]
-pub use SplitKeyResult as Found;
-#[doc(hidden)]
-pub use Trigger as Why;
 
 #[cfg(test)]
 mod tests;

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::guard::Safeguard;
+use crate::guard::Rule;
 use crate::id::Term;
 
 /// Identifies a leader's last change of the metadata.
@@ -50,7 +50,7 @@ impl Ledger {
         };
         stamp.term >= self.complete_from
             && self.terms.get(&stamp.term).is_none_or(differs)
-            && Safeguard::StampsShowRollback.is_enabled()
+            && Rule::StampsShowRollback.is_enabled()
     }
 }
 

@@ -18,7 +18,7 @@
 use std::time::Duration;
 
 use crate::backoff::Backoff;
-use crate::guard::Safeguard;
+use crate::guard::Rule;
 use crate::id::Term;
 use crate::overload::{BEHIND, PROMPT};
 use crate::time::BootTime;
@@ -33,7 +33,6 @@ pub const SELF_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 pub const STABLE_TERM_DURATION: Duration = Duration::from_secs(60);
 
 /// Number of lags for which a standby waits in addition. A probe passes the leader's queue several times.
-#[doc(hidden)]
 pub const LAGS_PER_REPLY: u32 = 4;
 
 /// One standby's record of the leader's replies to its probes.
@@ -101,7 +100,6 @@ impl Suspicion {
     }
 
     /// Records the peak lag that the leader has last reported, and that of this replica.
-    #[doc(hidden)]
     pub fn set_lags(&mut self, leader_lag: Duration, own_lag: Duration) {
         (self.leader_lag, self.own_lag) = (leader_lag, own_lag);
     }
@@ -110,15 +108,10 @@ impl Suspicion {
     pub fn silence_timeout(&self) -> Duration {
         let timeout = Backoff::new(BASE_SILENCE_TIMEOUT, self.max_timeout).delay(self.suspected);
         let lag = self.leader_lag.max(self.own_lag);
-        if lag < PROMPT || !Safeguard::SlowLeaderGetsTime.is_enabled() {
+        if lag < PROMPT || !Rule::SlowLeaderGetsTime.is_enabled() {
             return timeout;
         }
         timeout.saturating_add(lag.saturating_mul(LAGS_PER_REPLY))
-    }
-
-    #[doc(hidden)]
-    pub fn patience(&self) -> Duration {
-        self.silence_timeout()
     }
 
     /// Returns this replica's vote on the leader of `term`. `oneself` is the time at which the replica last
@@ -136,14 +129,6 @@ impl Suspicion {
 pub fn is_majority(votes: usize, replicas: usize) -> bool {
     votes > replicas / 2
 }
-
-// Names in released versions.
-#[doc(hidden)]
-pub use BASE_SILENCE_TIMEOUT as PATIENCE;
-#[doc(hidden)]
-pub use SELF_PROBE_TIMEOUT as DEAF;
-#[doc(hidden)]
-pub use STABLE_TERM_DURATION as CALM;
 
 #[cfg(test)]
 mod tests {

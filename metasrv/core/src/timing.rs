@@ -6,8 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::guard::Rule;
-use crate::guard::switch::{carried, drift_percent};
+use crate::guard::{Rule, carried, drift_percent};
 
 /// The assumed maximum clock drift ρ, in percent: clocks measure durations within ±1 % of true time.
 const DRIFT_PERCENT: u32 = 1;

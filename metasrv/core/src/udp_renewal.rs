@@ -6,8 +6,7 @@
 
 use std::time::Duration;
 
-use crate::guard::Rule;
-use crate::guard::switch::{carried, holds};
+use crate::guard::{Rule, carried, holds};
 use crate::id::Incarnation;
 
 /// Returns the interval between UDP renewals: a tenth of the heartbeat interval, but at least 100 ms.
@@ -72,19 +71,9 @@ impl DatagramTimer {
         self.probed_at = Some(now);
     }
 
-    #[doc(hidden)]
-    pub fn ask(&mut self, now: Duration) {
-        self.record_probe(now)
-    }
-
     /// Returns whether a probe has been sent and is still unanswered.
     pub fn is_probing(&self) -> bool {
         self.probed_at.is_some()
-    }
-
-    #[doc(hidden)]
-    pub fn has_asked(&self) -> bool {
-        self.is_probing()
     }
 
     /// Returns the action that is due at `now`, or the time until the next one.
@@ -99,12 +88,6 @@ impl DatagramTimer {
         }
     }
 }
-
-// Names in released versions.
-#[doc(hidden)]
-pub use DatagramTimer as Watch;
-#[doc(hidden)]
-pub use SilenceAction as Due;
 
 #[cfg(test)]
 mod tests {

@@ -7,7 +7,7 @@
 //! The id is derived in each term, and is not part of the datanode's record. A declaration therefore also applies to
 //! datanodes that have already died.
 
-use crate::guard::Safeguard;
+use crate::guard::Rule;
 use crate::id::NodeKey;
 
 /// The start of the id of a private storage. Routes store such ids, so this must not change.
@@ -17,7 +17,7 @@ const PRIVATE_PREFIX: &str = "unnamed@";
 pub fn id(node: &NodeKey, declared: Option<&str>) -> String {
     match declared {
         Some(declared) => declared.to_owned(),
-        None if !Safeguard::UnnamedStorageIsPrivate.is_enabled() => PRIVATE_PREFIX.to_owned(),
+        None if !Rule::UnnamedStorageIsPrivate.is_enabled() => PRIVATE_PREFIX.to_owned(),
         None if node.cluster.0 == 0 => format!("{PRIVATE_PREFIX}{}", node.id.0),
         None => format!("{PRIVATE_PREFIX}{}/{}", node.cluster.0, node.id.0),
     }

@@ -1,6 +1,5 @@
 //! `metactl balance`: shows or sets the mode of automatic balancing.
 
-use metasrv_client::ClientError;
 use metasrv_proto::admin::SetBalanceRequest;
 use metasrv_report::balance::{BalancePlan, BalanceSetting};
 
@@ -21,7 +20,7 @@ pub async fn run(session: &Session, command: Option<BalanceCommand>) -> Result<(
     };
     let request = SetBalanceRequest { mode: mode.to_owned(), reason: why.reason };
     let operations = session.operations();
-    let change = async { operations.set_balance(request).await.map_err(explain_older_leader) };
+    let change = operations.set_balance(request);
     let response =
         session.run_change(change, "`metactl balance show` shows whether the mode was set.").await?;
     print(&render_value(&BalanceSetting::from(&response), |setting, _| setting.render(), session.format)?)?;
@@ -32,22 +31,7 @@ pub async fn run(session: &Session, command: Option<BalanceCommand>) -> Result<(
 }
 
 async fn show(session: &Session, cluster: u64) -> Result<(), Failure> {
-    let plan = BalancePlan::from(session.operations().balance(cluster).await.map_err(explain_older_leader)?);
+    let plan = BalancePlan::from(session.operations().balance(cluster).await?);
     print_warnings(names::unknown_cluster(session, cluster).await.as_slice());
     print(&render_value(&plan, |plan, now| plan.render(session.format, now), session.format)?)
-}
-
-/// Replaces the bare gRPC status of a leader that lacks the balancing methods with its cause and remedy.
-///
-/// [`ClientError`] has no variant for an unknown method. The client reports one as a refusal that consists of
-/// the name of the status code.
-pub fn explain_older_leader(error: ClientError) -> ClientError {
-    match error {
-        ClientError::Refused(why) if why.starts_with("Unimplemented") => ClientError::Refused(
-            "the leader runs a version without automatic balancing and pinned regions. Upgrade the replicas: \
-             `metactl member list` shows their versions. Until then, use `metactl rebalance`"
-                .to_owned(),
-        ),
-        other => other,
-    }
 }

@@ -107,7 +107,7 @@ async fn drop_region(session: &Session, region: u64) -> Result<String, Failure> 
 }
 
 async fn decommission(session: &Session, which: NodeArg) -> Result<String, Failure> {
-    let nodes = session.admin().list_live_nodes().await?.nodes;
+    let nodes = session.admin().list_nodes_briefly().await?.nodes;
     let datanodes = || nodes.iter().filter(|it| it.role == "datanode" && it.cluster_id == which.cluster);
     let unknown =
         || Failure::new(Exit::NotFound, unknown_id("datanode", which.node, datanodes().map(|it| it.node_id)));

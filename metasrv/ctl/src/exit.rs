@@ -148,16 +148,8 @@ fn exit_code_for(error: &ClientError) -> Exit {
         | ClientError::OtherLineage { .. }
         | ClientError::SeveralClusters { .. } => Exit::Refused,
         ClientError::TimedOut { .. } => Exit::TimedOut,
-        ClientError::NotLeader { .. }
-        | ClientError::LeaderChanged { .. }
-        | ClientError::LowerTerm { .. }
-        | ClientError::StaleIncarnation { .. }
-        | ClientError::Superseded { .. }
-        | ClientError::Ended { .. }
-        | ClientError::Transport { .. }
-        | ClientError::Failed(_)
         // An unknown outcome is not `TimedOut`: a script that retries on timeouts must not repeat the change.
-        | ClientError::Unknown { .. } => Exit::Failed,
+        _ => Exit::Failed,
     }
 }
 

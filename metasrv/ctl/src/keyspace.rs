@@ -10,14 +10,13 @@ use std::time::Duration;
 use metasrv_base::format::{format_count, unknown_zones_warning};
 use metasrv_client::ClientError;
 use metasrv_proto::admin::{
-    AutoSharding, ConfigureKeyspaceRequest, CreateKeyspaceRequest, HotRegion, Keyspace, KeyspaceSettings,
-    ListHotRegionsRequest, Member, MergeRequest, Region, Route, SplitRequest, Zones,
+    AutoSharding, ConfigureKeyspaceRequest, CreateKeyspaceRequest, HotRegion, KeyspaceSettings,
+    ListHotRegionsRequest, MergeRequest, Region, Route, SplitRequest, Zones,
 };
 use metasrv_proto::key_text::{format_bound, format_key};
 use metasrv_report::hot_keys::hottest_key;
 use metasrv_report::keyspace::{AdviceRow, KeyspaceRow, RangeRow};
 use metasrv_report::text::{cell, yes_or_no};
-use metasrv_settings::shell::quote;
 use serde::Serialize;
 use tokio::time::timeout;
 
@@ -31,7 +30,7 @@ use crate::output::{
     render_value,
 };
 use crate::session::{PollResult, Session, WaitOutcome};
-use crate::{confirm, followers, watch};
+use crate::{confirm, watch};
 use keys::BoundArg;
 
 /// Time limit for a query whose result is optional: loads, writers and the replicas' versions.
@@ -157,7 +156,7 @@ async fn optional_regions(session: &Session, node: Option<u64>) -> Vec<Region> {
 async fn optional_hot_regions(session: &Session, name: &str) -> Vec<HotRegion> {
     let overview = session.client.overview().with_deadline(HOT_KEY_QUERY_TIMEOUT.min(session.time_left()));
     let request = ListHotRegionsRequest { keyspace: name.to_owned(), ..ListHotRegionsRequest::default() };
-    overview.hot_regions(request).await.ok().flatten().unwrap_or_default()
+    overview.hot_regions(request).await.unwrap_or_default()
 }
 
 /// Describes how many of `all` regions or keys have no writer. Returns `None` if `down` is 0.
@@ -182,26 +181,14 @@ async fn set(session: &Session, args: SetKeyspace) -> Result<(), Failure> {
     let zones = zones.map(parse_zones);
     let confirmed = confirm_zones(session, zones.as_ref().map_or(&[], |zones| &zones.names), yes).await?;
     let session = confirmed.as_ref().unwrap_or(session);
-    if let Some(followers) = followers {
-        followers::check_replicas(session, followers).await?;
-    }
     let auto = auto.map(|auto| auto_to_proto(auto).into());
     let request =
         ConfigureKeyspaceRequest { name, auto, weight, max_bytes, zones, reason: why.reason, followers };
     let advice = "Repeat the command: applying the same settings twice is harmless.";
-    let changed = session.run_change(session.keyspaces().configure_with_warnings(request), advice).await?;
+    let changed = session.run_change(session.keyspaces().configure(request), advice).await?;
     print_warnings(&changed.warnings);
     let keyspace = changed.keyspace.unwrap_or_default();
-    let applied = check_followers(&keyspace, followers);
-    print(&render_value(&KeyspaceRow::from(keyspace), KeyspaceRow::render_settings, session.format)?)?;
-    applied
-}
-
-/// Fails if a created or changed keyspace lacks the `requested` number of followers.
-fn check_followers(keyspace: &Keyspace, requested: Option<u32>) -> Result<(), Failure> {
-    let applied = keyspace.settings.as_ref().map_or(0, |settings| settings.followers);
-    let repair = format!("metactl keyspace set {}", quote(&keyspace.name));
-    requested.map_or(Ok(()), |requested| followers::check_applied(requested, applied, &repair))
+    print(&render_value(&KeyspaceRow::from(keyspace), KeyspaceRow::render_settings, session.format)?)
 }
 
 /// At a terminal, prompts before using a zone that has no datanode. Scripts get no prompt, because the zone
@@ -210,20 +197,11 @@ async fn confirm_zones(session: &Session, zones: &[String], yes: bool) -> Result
     if yes || zones.is_empty() || !confirm::can_prompt() {
         return Ok(None);
     }
-    let nodes = session.admin().list_live_nodes().await?.nodes;
+    let nodes = session.admin().list_nodes_briefly().await?.nodes;
     let existing = nodes.into_iter().filter(|node| node.role == "datanode").map(|node| node.zone);
     let Some(warning) = unknown_zones_warning(zones, existing) else { return Ok(None) };
     confirm::prompt(&format!("warning: {warning}. Continue?"))?;
     Ok(Some(session.with_new_deadline()))
-}
-
-/// Returns a warning if a replica runs an older version, because a keyspace can prevent a downgrade.
-fn downgrade_warning(members: &[Member]) -> Option<&'static str> {
-    // Members do not report whether they know keyspaces, but every version without them also lacks followers.
-    members.iter().any(|member| member.knows_followers != Some(true)).then_some(
-        "some replicas run an older version. Before you downgrade to a version without keyspaces, you must \
-         drop all keyspaces",
-    )
 }
 
 fn parse_zones(zones: Vec<String>) -> Zones {
@@ -244,24 +222,12 @@ async fn create(session: &Session, args: CreateKeyspace) -> Result<(), Failure> 
     let command_line: Vec<String> =
         std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
     let (bounds, commas) = keys::parse_split_points(&at, literal, &command_line)?;
-    let members = match yes {
-        true => None,
-        false => {
-            timeout(OPTIONAL_QUERY_TIMEOUT, session.admin().list_members()).await.ok().and_then(Result::ok)
-        }
-    };
-    let mut prompted = false;
-    for warning in commas.as_deref().into_iter().chain(downgrade_warning(&members.unwrap_or_default())) {
-        prompted |= confirm::warn_or_prompt(warning, yes)?;
-    }
+    let prompted = commas.map_or(Ok(false), |warning| confirm::warn_or_prompt(&warning, yes))?;
     let renewed = prompted.then(|| session.with_new_deadline());
     let session = renewed.as_ref().unwrap_or(session);
     let zones = settings.zones.map(parse_zones).unwrap_or_default().names;
     let confirmed = confirm_zones(session, &zones, yes).await?;
     let session = confirmed.as_ref().unwrap_or(session);
-    if let Some(followers @ 1..) = settings.followers {
-        followers::check_replicas(session, followers).await?;
-    }
     let request = CreateKeyspaceRequest {
         by_sidecar: false,
         name: name.clone(),
@@ -279,14 +245,12 @@ async fn create(session: &Session, args: CreateKeyspace) -> Result<(), Failure> 
         }),
     };
     let advice = "Before you retry, run `metactl keyspace list` to check whether the keyspace was created.";
-    let created = session.run_change(session.keyspaces().create_with_warnings(request), advice).await?;
+    let created = session.run_change(session.keyspaces().create(request), advice).await?;
     print_warnings(&created.warnings);
     let created = created.keyspace.unwrap_or_default();
     let regions = created.regions;
-    let applied = check_followers(&created, settings.followers);
     // Print before waiting: the keyspace exists even if the wait fails.
     print_one(&KeyspaceRow::from(created), session.format)?;
-    applied?;
     if wait { wait_for(session, &name, AwaitedChange::Regions(regions)).await } else { Ok(()) }
 }
 
@@ -418,7 +382,7 @@ async fn drop_keyspace(session: &Session, args: DropKeyspace) -> Result<(), Fail
 
 #[cfg(test)]
 mod tests {
-    use metasrv_proto::admin::{KeyRange, RegionFollower};
+    use metasrv_proto::admin::{KeyRange, Keyspace, RegionFollower};
 
     use super::*;
     use crate::output::{render_json, render_table};
@@ -497,16 +461,6 @@ mod tests {
     }
 
     #[test]
-    fn only_an_older_replica_causes_a_warning_about_downgrades() {
-        let warns = |knows: &[Option<bool>]| {
-            let member = |knows: &Option<bool>| Member { knows_followers: *knows, ..Member::default() };
-            downgrade_warning(&knows.iter().map(member).collect::<Vec<_>>()).is_some()
-        };
-        assert!(!warns(&[Some(true), Some(true)]) && !warns(&[]));
-        assert!(warns(&[Some(true), Some(false)]) && warns(&[None]));
-    }
-
-    #[test]
     fn a_range_shows_the_state_of_its_writer() {
         let row = |writer: &str, writable| {
             let region = Region { region_id: 7, writer: writer.to_owned(), writable, ..Region::default() };
@@ -515,7 +469,7 @@ mod tests {
         };
         assert_eq!(row("in_doubt", true), ("in_doubt".to_owned(), true));
         assert_eq!(row("moving", false), ("moving".to_owned(), false));
-        assert_eq!(row("", false), ("none".to_owned(), true), "an older leader reports only `writable`");
+        assert_eq!(row("", false), ("none".to_owned(), true));
         assert_eq!(RangeRow::from(Route::default()).writer.describe(), "unknown");
     }
 }

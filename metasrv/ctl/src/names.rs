@@ -66,6 +66,6 @@ pub async fn unknown_cluster(session: &Session, cluster: u64) -> Option<String> 
 
 async fn list_datanodes(session: &Session) -> Option<Vec<Node>> {
     let admin = session.admin().with_deadline(QUERY_TIMEOUT.min(session.time_left()));
-    let nodes = admin.list_live_nodes().await.ok()?.nodes;
+    let nodes = admin.list_nodes_briefly().await.ok()?.nodes;
     Some(nodes.into_iter().filter(|node| node.role == "datanode").collect())
 }

@@ -48,7 +48,7 @@ struct RouteRow {
     /// The revision of the metadata at which the route last changed.
     revision: u64,
     /// `serving`, `moving` (a migration is running), `leader_ended` (the process of the region's datanode has
-    /// exited) or `unknown` (the replica's version is too old to report the state).
+    /// exited) or `unknown` (a state of a later version).
     state: &'static str,
     /// The datanodes that have a read-only copy of the region. If the region is migrating, the datanode to
     /// which it moves comes first.
@@ -352,17 +352,10 @@ mod tests {
     use crate::output::render_table;
 
     fn route() -> Route {
-        Route {
-            identity: metasrv_client::Identity::UNKNOWN,
-            region_id: 7,
-            node_id: 2,
-            node_addr: "n2:1".into(),
-            epoch: 3,
-            group: "t".into(),
-            revision: 90,
-            state: RouteState::Moving,
-            followers: vec![RouteFollower { node_id: 3, node_addr: "n3:1".into() }],
-        }
+        let mut route = Route::new(7, 2, "n2:1", 3);
+        (route.group, route.revision, route.state) = ("t".into(), 90, RouteState::Moving);
+        route.followers.push(RouteFollower { node_id: 3, node_addr: "n3:1".into() });
+        route
     }
 
     #[test]
@@ -389,7 +382,9 @@ mod tests {
     #[test]
     fn a_follower_has_a_state_and_the_target_of_a_migration_has_none() {
         assert!(!render_table(&[RouteRow::from(route())], Format::Wide, 0).contains("FOLLOWER STATES"));
-        let serving = RouteRow::from(Route { state: RouteState::Serving, ..route() });
+        let mut serving = route();
+        serving.state = RouteState::Serving;
+        let serving = RouteRow::from(serving);
         assert!(!serving.followers[0].is_target);
         let mut followed = route();
         followed.followers.push(RouteFollower { node_id: 4, node_addr: "n4:1".into() });

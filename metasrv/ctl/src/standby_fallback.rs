@@ -14,17 +14,17 @@ use crate::session::Session;
 
 /// A list response that shows whether a standby served it.
 trait ListResponse {
-    fn follower(&self) -> Option<FollowerView>;
+    fn standby_view(&self) -> Option<FollowerView>;
 }
 
 impl ListResponse for RegionList {
-    fn follower(&self) -> Option<FollowerView> {
+    fn standby_view(&self) -> Option<FollowerView> {
         self.follower
     }
 }
 
 impl ListResponse for NodeList {
-    fn follower(&self) -> Option<FollowerView> {
+    fn standby_view(&self) -> Option<FollowerView> {
         self.follower
     }
 }
@@ -63,7 +63,7 @@ async fn fetch_from_standbys<L: ListResponse>(
     });
     match most_current(join_all(asked).await.into_iter().flatten()) {
         Some((addr, list)) => {
-            if let Some(view) = list.follower() {
+            if let Some(view) = list.standby_view() {
                 let why = diagnosis::find_etcd_cause(session)
                     .await
                     .map_or_else(|| error.to_string(), |cause| cause.text);
@@ -79,7 +79,7 @@ async fn fetch_from_standbys<L: ListResponse>(
 /// revision.
 fn most_current<A, L: ListResponse>(lists: impl Iterator<Item = (A, L)>) -> Option<(A, L)> {
     lists.max_by_key(|(_, list)| {
-        let follower = list.follower();
+        let follower = list.standby_view();
         (follower.is_none(), follower.map(|view| view.revision))
     })
 }

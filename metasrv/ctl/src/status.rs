@@ -61,8 +61,7 @@ async fn add_unwritable_regions(
 /// Builds the overview from a survey, and adds the leader's failover state.
 pub async fn build_overview(session: &Session, survey: &Survey) -> Overview {
     let mut overview = Overview::from_survey(survey);
-    // The failover state is optional and has a short timeout. Leaders of older versions do not support the
-    // call.
+    // The failover state is optional and has a short timeout.
     if survey.leader().is_some()
         && let Ok(failovers) = session.operations_with_short_timeout().failover(0).await
     {
@@ -82,12 +81,7 @@ pub async fn keyspace_overview(
     else {
         return Ok(Overview::from_survey(survey));
     };
-    let found = session.operations_for_poll().assess_keyspace(name).await.map_err(|error| match error {
-        ClientError::Refused(why) if why.starts_with("Unimplemented") => ClientError::Refused(
-            "the leader is too old for --keyspace. Upgrade the replicas, or omit the flag".to_owned(),
-        ),
-        other => other,
-    })?;
+    let found = session.operations_for_poll().assess_keyspace(name).await?;
     let mut assessment = found.assessment.unwrap_or_default();
     assessment.summary.insert_str(0, &format!("in keyspace {name}, "));
     let is_settling = assessment.verdict == Verdict::Settling.name();
@@ -146,6 +140,7 @@ mod tests {
                 installation: 0xabc,
                 ..status.clone()
             };
+            status.assessment.as_mut().unwrap().regions_confirmed = regions_writable;
         }
         leader
     }

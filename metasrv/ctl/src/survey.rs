@@ -175,6 +175,8 @@ pub mod tests {
     use metasrv_proto::admin::Member;
     use metasrv_report::survey::ReportedLeader;
 
+    use metasrv_proto::admin::Assessment;
+
     use super::*;
 
     /// Returns the survey entry of a replica that responded.
@@ -186,6 +188,8 @@ pub mod tests {
             term,
             leader_name: leader.to_owned(),
             leader_addr: addr(leader),
+            assessment: (role == "leader")
+                .then(|| Assessment { verdict: "healthy".to_owned(), ..Assessment::default() }),
             ..GetStatusResponse::default()
         };
         Replica::new(addr(name), Ok(status), Default::default())
@@ -197,17 +201,6 @@ pub mod tests {
         let why = "connection refused".to_owned();
         let status = Err(ClientError::Transport { addr: addr.clone(), why }.to_string());
         Replica::new(addr, status, Default::default())
-    }
-
-    /// Returns a survey of the leader `m1` and the standby `m2`. The arguments are whether each knows followers.
-    pub fn survey_of_versions(leader_knows: bool, standby_knows: bool) -> Survey {
-        let all = [("m1", "leader", leader_knows), ("m2", "follower", standby_knows)];
-        let replicas = all.map(|(name, role, is_new)| {
-            let listed =
-                |(name, _, knows)| Member { knows_followers: is_new.then_some(knows), ..member(name, 0) };
-            Replica { members: all.map(listed).into(), ..reachable_replica(name, role, 3, "m1") }
-        });
-        Survey { replicas: replicas.into() }
     }
 
     fn member(name: &str, term: u64) -> Member {
@@ -250,11 +243,7 @@ pub mod tests {
     fn the_time_of_a_call_is_no_difference_of_clocks() {
         let status = GetStatusResponse { wall_clock_ms: 5_000, ..GetStatusResponse::default() };
         assert_eq!(clock_offset_bounds(Some(&status), 3_000, 6_500), Some((-1_500, 2_000)));
-        assert_eq!(
-            clock_offset_bounds(Some(&GetStatusResponse::default()), 3_000, 6_500),
-            None,
-            "an older version"
-        );
+        assert_eq!(clock_offset_bounds(Some(&GetStatusResponse::default()), 3_000, 6_500), None);
     }
 
     #[test]

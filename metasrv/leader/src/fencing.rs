@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, Ordering};
 
 use metasrv_core::exemption;
-use metasrv_core::guard::Safeguard;
+use metasrv_core::guard::Rule;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::FencingRecord;
 use metasrv_store::schema::record::Versioned;
@@ -178,7 +178,7 @@ impl Fencing {
     pub fn is_on_hold(&self, node: &Node, now: BootTime) -> bool {
         self.term.leadership.hold().holds(node.storage.id(), now)
             && (!self.can_fence(node) || self.recovery.may_have_lost_writers(node))
-            && Safeguard::LostTermsHoldGrants.is_enabled()
+            && Rule::LostTermsHoldGrants.is_enabled()
     }
 
     /// Returns whether an open on this node shuts out earlier writers, with or without fencing mode.

@@ -66,7 +66,7 @@ impl Followers {
         }
         followers.apply(process, set);
         let is_ready = set.warming_up && {
-            let leaderless = self.placements.leaderless();
+            let leaderless = self.placements.writerless();
             let is_excused = |region: &RegionId| regions.contains_key(region) || leaderless.contains(region);
             followers.check_warm_up(assigned, |region| self.placements.lists(region, node), is_excused)
         };

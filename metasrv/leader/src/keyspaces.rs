@@ -24,7 +24,7 @@ use metasrv_base::format::unknown_name;
 use metasrv_core::catalog::{Entry, drop_epoch};
 use metasrv_core::dropped::inherits_hold;
 use metasrv_core::grant::Reported;
-use metasrv_core::guard::Safeguard;
+use metasrv_core::guard::Rule;
 use metasrv_core::id::{ClusterId, Epoch, NodeKey, RegionId, Role};
 use metasrv_core::keyspace::{even_bounds, ranges, regions_per_node};
 use metasrv_core::placement::serves;
@@ -458,7 +458,7 @@ impl Keyspaces {
         let Some(mut record) = known.get(name).map(|held| held.value.clone()) else { return Ok(0) };
         self.term.writer.record_incomplete_drop().await?;
         self.dropped.review();
-        if Safeguard::DropFenceOutlivesLeader.is_enabled() {
+        if Rule::DropFenceOutlivesLeader.is_enabled() {
             self.routes.fence_deleted_routes(&record.unfenced).await;
         }
         let regions = self.keyspace_regions(record.id);

@@ -233,8 +233,8 @@ fn reported_state(stat: &RegionStat) -> OpenRegion {
     let role = match (stat.candidate, RegionRole::try_from(stat.role)) {
         (true, _) => HeldAs::Candidate,
         (false, Ok(RegionRole::DowngradingLeader)) => HeldAs::Downgraded,
-        // A region leader reports the follower role until its first lease arrives.
-        (false, _) => HeldAs::Leader,
+        // A region's writer reports the follower role until its first lease arrives.
+        (false, _) => HeldAs::Writer,
     };
     OpenRegion { role, epoch: Epoch(stat.epoch) }
 }

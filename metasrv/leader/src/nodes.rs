@@ -244,7 +244,7 @@ impl NodeTable {
         let lease = self.term.leadership.lease_lengths().longest().max(inherited);
         let mut clock = self.silence_clock.lock();
         clock.set_lease(lease);
-        clock.tick_with_backlog(is_behind, now)
+        clock.tick(is_behind, now)
     }
 
     /// Returns a node's health, based on its heartbeats and port probes.

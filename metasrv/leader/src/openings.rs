@@ -6,7 +6,7 @@ use metasrv_base::conditions::Kind;
 use metasrv_base::format::{format_count, format_list};
 use metasrv_base::wire;
 use metasrv_core::grant::Reported;
-use metasrv_core::guard::{Rule, enabled};
+use metasrv_core::guard::Rule;
 use metasrv_core::id::{Epoch, Incarnation, NodeKey, RegionId};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{Misfit, RegionOutcome, RegionTarget};
@@ -153,7 +153,7 @@ impl Opener {
             // this: without a lease from this leader, no node can start writing under a range that the
             // storage has not recorded.
             let needs_lease =
-                about.is_none_or(|about| about.takes_over.is_some() && enabled(Rule::TakeOverNeedsLease));
+                about.is_none_or(|about| about.takes_over.is_some() && Rule::TakeOverNeedsLease.is_enabled());
             let has_catalog = node.storage.info().has_catalog;
             let name = known.filter(|region| has_catalog && region.range().is_some()).and_then(Region::group);
             Some(RegionTarget {

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use metasrv_base::lag::LongLease;
-use metasrv_core::guard::Safeguard;
+use metasrv_core::guard::Rule;
 use metasrv_core::id::NodeKey;
 use metasrv_core::lane_pace::{Fleet, Pace};
 use metasrv_core::overload::{BEHIND, FAR_BEHIND, PROMPT};
@@ -66,7 +66,7 @@ impl Pacing {
     pub(crate) fn inherit_lease(&self, nodes: usize) {
         let (timing, now) = (self.term.leadership.timing(), self.term.now());
         self.term.metrics.region_lease.set(timing.region_lease.as_secs_f64());
-        let is_wanted = self.is_lease_adaptive && Safeguard::LongLeasesAreInherited.is_enabled();
+        let is_wanted = self.is_lease_adaptive && Rule::LongLeasesAreInherited.is_enabled();
         let Some(lease) = self.term.leadership.inherited_lease(now).filter(|_| is_wanted) else { return };
         let lease = lease.clamp(timing.region_lease, lease_length::longest(timing.region_lease));
         // If the size of the fleet does not explain the lease, the predecessor was overloaded. Shedding has hidden its lag.
@@ -105,7 +105,7 @@ impl Pacing {
         let (mut wanted, mut expected) = (timing.region_lease, timing.region_lease);
         if self.is_lease_adaptive {
             // If the overload returns with the normal pace, short leases would not survive a change of leader.
-            let is_on_trial = lags.own.may_relapse(now) && Safeguard::LongLeasesOutlastShedding.is_enabled();
+            let is_on_trial = lags.own.may_relapse(now) && Rule::LongLeasesOutlastShedding.is_enabled();
             wanted = if is_shedding || is_on_trial { present } else { pacing::lease(timing, nodes, present) };
             // The lag of a leader that hangs is no reason for long leases, because it grants none.
             let is_working = lags.progress_at.is_some_and(|at| now.since(at) < FAR_BEHIND);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use metasrv_base::conditions::Kind;
 use metasrv_base::format::{format_duration, format_named};
 use metasrv_core::follower::FollowerState;
-use metasrv_core::guard::Safeguard;
+use metasrv_core::guard::Rule;
 use metasrv_core::health_verdict::Contact;
 use metasrv_core::id::{NodeId, NodeKey, RegionId, Role};
 use metasrv_core::quarantine::{
@@ -232,7 +232,7 @@ impl Quarantine {
         let copy = state.copies.record_death(
             // The reported size does not include copies.
             node.as_victim(key),
-            copied.iter().filter(|_| Safeguard::CopiesQuarantine.is_enabled()).map(expose),
+            copied.iter().filter(|_| Rule::CopiesQuarantine.is_enabled()).map(expose),
             now,
         );
         // A region that outgrows the memory kills its writer and its followers together.
@@ -405,7 +405,7 @@ impl Quarantine {
         let is_loaded = self.nodes.get(node).is_some_and(|it| it.follower_reports().state(region).is_some());
         let state = self.state.lock();
         let is_unproven =
-            state.writers.records().contains_key(&region) && Safeguard::CopiesWaitForWriter.is_enabled();
+            state.writers.records().contains_key(&region) && Rule::CopiesWaitForWriter.is_enabled();
         is_loaded || !(is_unproven || state.copies.is_waiting(&(region, *node)))
     }
 

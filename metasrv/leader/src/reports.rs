@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use metasrv_core::id::{Epoch, Incarnation, NodeId, NodeKey, RegionId, Role};
-use metasrv_core::served::Served;
+use metasrv_core::served::DurableState;
 use metasrv_core::stats::{NodeStat, Verdict};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::ServedRegion;
@@ -193,7 +193,8 @@ impl Reports {
         }
         let mut opened = Vec::new();
         for report in reports {
-            let (id, state) = (RegionId(report.region_id), Served::new(Epoch(report.epoch), report.position));
+            let (id, state) =
+                (RegionId(report.region_id), DurableState::new(Epoch(report.epoch), report.position));
             let counts = entry.regions.is_routed(id, state.epoch) && !entry.regions.lacks_data_of(id);
             opened.extend((counts && entry.storage.record_served(id, state)).then_some(id));
         }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use metasrv_base::peer::PeerConnector;
 use metasrv_core::id::{Fence, NodeId, NodeKey, Term};
 use metasrv_core::lease::LeadershipLease;
-use metasrv_core::procedure::instruction::RegionLeader;
+use metasrv_core::procedure::instruction::RegionWriter;
 use metasrv_core::stamp::Stamp;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::ProcedureRecord;
@@ -246,7 +246,7 @@ fn apply_inherited_procedures(inherited: &[Versioned<ProcedureRecord>], leader: 
         for node in [migration.from, migration.to] {
             leader.nodes().watch_region(&key(node), migration.region);
         }
-        if let Some(RegionLeader { node, epoch }) = migration.withholds() {
+        if let Some(RegionWriter { node, epoch }) = migration.withholds() {
             let region = migration.region;
             leader.leases().withhold_if(&key(node), region, |it| it.regions.is_routed(region, epoch));
         }

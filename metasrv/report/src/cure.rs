@@ -46,8 +46,7 @@ impl From<&Condition> for Cure {
 
 impl From<&CauseRow> for Cure {
     fn from(cause: &CauseRow) -> Cure {
-        // A leader of an older version sends no advice, and a placeholder for the optional reason.
-        let command = cause.command.as_deref().map(|it| it.trim_end_matches(" --reason TEXT").to_owned());
+        let command = cause.command.clone();
         let fallback =
             if command.is_some() { "Run this command." } else { "Run `metactl doctor` for details." };
         Cure { advice: cause.advice.as_deref().unwrap_or(fallback).to_owned(), command }
@@ -147,10 +146,5 @@ mod tests {
     fn a_fault_that_stays_comes_before_one_that_ends_by_itself() {
         let causes = vec![Cause { until_ms: 1, ..cause(LOST) }, cause(("restore_held", "confirm"))];
         assert_eq!(choose(&cause_rows(causes)).unwrap().command.as_deref(), Some("confirm"));
-    }
-
-    #[test]
-    fn the_placeholder_of_an_older_leader_is_removed() {
-        assert_eq!(chosen(&[("maintenance", "off --reason TEXT")]).1, "off");
     }
 }

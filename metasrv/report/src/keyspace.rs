@@ -25,18 +25,16 @@ pub struct KeyspaceRow {
     /// The `--reason` with which the keyspace was created.
     reason: String,
     /// Whether regions are split, moved and merged automatically by load: `on`, `advise` (the steps are only
-    /// recommended) or `off`. Null if the replica's version is too old to report it.
+    /// recommended) or `off`.
     auto: Option<&'static str>,
     /// How much the keyspace's load counts in automatic sharding, relative to other keyspaces. The default is
-    /// 100. Null if the replica's version is too old to report this field.
+    /// 100.
     weight: Option<u32>,
-    /// Size above which a region is split. 0 means no limit. Null if the replica's version is too old to
-    /// report this field.
+    /// Size above which a region is split. 0 means no limit.
     max_bytes: Option<u64>,
     /// Zones in which the keyspace's regions may be placed. Empty means any zone.
     zones: Vec<String>,
-    /// Number of followers that each region should have. Null if the replica's version is too old to report
-    /// this field.
+    /// Number of followers that each region should have.
     wanted_followers: Option<u32>,
 }
 
@@ -203,8 +201,7 @@ pub fn find_region(regions: &[Region], id: u64) -> Option<&Region> {
 /// The state of a region's writer, as the leader reports it. Both fields are null without a leader.
 #[derive(Serialize, Default)]
 pub struct WriterState {
-    /// State of the region's writer, as in `metactl region list`. Null if there is no leader, or if its
-    /// version is too old to report this field.
+    /// State of the region's writer, as in `metactl region list`. Null if there is no leader.
     writer: Option<String>,
     /// Whether the region accepts writes. Null without a leader.
     writable: Option<bool>,

@@ -176,8 +176,7 @@ pub struct NodeFitness {
     pub max_regions: Option<u32>,
     /// The datanode's condition: `sound`, `impaired` (its storage fails test writes, or its port is
     /// unreachable) or `probation` (it was impaired less than a minute ago). An impaired datanode still sends
-    /// heartbeats, so its `health` stays `alive`. Null if a standby served the list, or if the leader's
-    /// version is too old to report this field.
+    /// heartbeats, so its `health` stays `alive`. Null if a standby served the list.
     pub fitness: Option<String>,
     /// Result of the datanode's latest test write to its storage: `passed` or `failed`. Null if the datanode
     /// reports no test writes.

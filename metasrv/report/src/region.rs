@@ -73,8 +73,7 @@ pub struct RegionRow {
 /// The keyspace and the key range of a region. Rows include these JSON fields.
 #[derive(Serialize)]
 pub struct KeyBounds {
-    /// Name of the region's keyspace. Null if the region is not in a keyspace, or if the replica's version is
-    /// too old to report this field.
+    /// Name of the region's keyspace. Null if the region is not in a keyspace.
     keyspace: Option<String>,
     /// The region's first key, or its first hash in a hash keyspace. Null for a region whose range has no
     /// lower limit.

@@ -78,8 +78,7 @@ pub struct Overview {
     replicas: Vec<ReplicaRow>,
     /// The recommended fix for the current fault. Null if there is no fault.
     pub cure: Option<Cure>,
-    /// The state of fencing mode. Null if there is no leader, or if its version is too old to report this
-    /// field.
+    /// The state of fencing mode. Null if there is no leader.
     pub fencing: Option<FencingRow>,
     /// Replicas that have left the leader election and have not been replaced.
     missing_replicas: Vec<MissingReplica>,
@@ -123,14 +122,14 @@ struct ClusterCounts {
     /// The leader's setting `heartbeat-interval`.
     configured_interval_ms: Option<u64>,
     /// The length of the region leases that the leader grants. It exceeds `configured_lease_ms` in an overload, or if
-    /// the fleet needs a longer heartbeat interval. Null without a leader, or if the leader is too old to report this.
+    /// the fleet needs a longer heartbeat interval. Null without a leader.
     region_lease_ms: Option<u64>,
     /// The leader's setting `region-lease`.
     configured_lease_ms: Option<u64>,
     /// Number of datanodes that renew their leases over UDP. Null if the leader does not accept UDP renewals.
     nodes_on_lane: Option<u64>,
     /// Time between two UDP renewals of a datanode, in milliseconds. 0 while they are paused, because the fleet is
-    /// too large or the leader is overloaded. Null if the leader does not accept UDP renewals, or is too old to report this.
+    /// too large or the leader is overloaded. Null if the leader does not accept UDP renewals.
     lane_interval_ms: Option<u64>,
     /// Number of followers (read-only copies of regions) that all regions together should have. Null without
     /// a leader.

@@ -131,25 +131,6 @@ impl Survey {
         furthest.map(|replica| replica.members.as_slice()).unwrap_or_default()
     }
 
-    /// Returns the names of the replicas whose version does not support followers.
-    ///
-    /// An older replica omits `knows_followers` from its whole member list, which identifies it. The lists of
-    /// the newer replicas identify older ones that did not respond.
-    pub fn replicas_without_followers(&self) -> BTreeSet<&str> {
-        let mut older = BTreeSet::new();
-        for replica in &self.replicas {
-            let Ok(status) = &replica.status else { continue };
-            if replica.members.iter().any(|member| member.knows_followers.is_none()) {
-                older.insert(status.name.as_str());
-            }
-            let listed = replica.members.iter().filter(|member| member.knows_followers == Some(false));
-            // A replica that responded is judged by its own list, because another's list can be out of date.
-            let silent = listed.filter(|member| self.statuses().all(|status| status.name != member.name));
-            older.extend(silent.map(|member| member.name.as_str()));
-        }
-        older
-    }
-
     /// Returns each distinct problem that replicas report, with the name of one reporting replica. Root
     /// causes come first, and warnings last.
     pub fn conditions(&self) -> Vec<(&str, &Condition)> {

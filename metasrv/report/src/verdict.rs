@@ -2,9 +2,9 @@
 //! status`, `wait` and `doctor`.
 
 use metasrv_base::fault_table::CauseEntry;
-use metasrv_base::format::{format_count, format_list};
+use metasrv_base::format::format_list;
 use metasrv_core::health_verdict::Verdict;
-use metasrv_proto::admin::{Assessment, Cause, Condition, GetStatusResponse};
+use metasrv_proto::admin::{Assessment, Cause, Condition};
 use serde::Serialize;
 
 use super::survey::Survey;
@@ -63,7 +63,7 @@ impl CauseRow {
 impl From<Cause> for CauseRow {
     fn from(cause: Cause) -> CauseRow {
         CauseRow {
-            node_ids: affected_nodes(&cause),
+            node_ids: cause.node_ids.clone(),
             code: cause.code,
             text: cause.text,
             since: Timestamp(cause.since_ms),
@@ -82,20 +82,14 @@ pub fn cause_rows(causes: Vec<Cause>) -> Vec<CauseRow> {
     causes.into_iter().map(CauseRow::from).collect()
 }
 
-/// Returns the ids of the datanodes that share a cause. A leader of an older version sets only `node_id`.
-fn affected_nodes(cause: &Cause) -> Vec<u64> {
-    if cause.node_ids.is_empty() {
-        Vec::from_iter(unless_zero(cause.node_id))
-    } else {
-        cause.node_ids.clone()
-    }
-}
-
 /// Returns the leader's health assessment. Without a leader, uses the most favourable assessment of a
 /// standby: a standby that still knows of valid leases saw a leader more recently than one that does not.
 pub fn assess_cluster(survey: &Survey) -> Assessment {
     if let Some(leader) = survey.leader() {
-        return leader.assessment.clone().unwrap_or_else(|| assess_older_leader(leader));
+        return leader
+            .assessment
+            .clone()
+            .unwrap_or_else(|| unhealthy("the leader reports no assessment".to_owned()));
     }
     let assessments = || survey.statuses().filter_map(|status| status.assessment.as_ref());
     let of_etcd =
@@ -140,7 +134,7 @@ pub fn explanation<'a>(condition: &Condition, causes: &'a [Cause]) -> Option<&'a
     let (name, node_id) = (condition.name.as_str(), subject_node_id(&condition.subject));
     causes.iter().find(|cause| {
         let effects = CauseEntry::named(&cause.code).effects;
-        let has_same_node = || node_id.is_some_and(|id| affected_nodes(cause).contains(&id));
+        let has_same_node = || node_id.is_some_and(|id| cause.node_ids.contains(&id));
         effects.explains.contains(&name) || (effects.explains_on_node.contains(&name) && has_same_node())
     })
 }
@@ -148,26 +142,6 @@ pub fn explanation<'a>(condition: &Condition, causes: &'a [Cause]) -> Option<&'a
 /// Returns the node id in a condition's subject, which is `datanode-3`, or `datanode-7/3` in cluster 7.
 fn subject_node_id(subject: &str) -> Option<u64> {
     subject.strip_prefix("datanode-")?.rsplit('/').next()?.parse().ok()
-}
-
-/// Builds an assessment for a leader of an older version, which reports only region counts.
-fn assess_older_leader(leader: &GetStatusResponse) -> Assessment {
-    let counted = match leader.regions.saturating_sub(leader.regions_writable) {
-        0 => Assessment {
-            verdict: Verdict::Healthy.name().to_owned(),
-            summary: "every region has a writer".to_owned(),
-            ..Assessment::default()
-        },
-        missing => Assessment {
-            regions_without_writer: missing,
-            ..unhealthy(format!(
-                "{missing} of {} {} not writable",
-                format_count(leader.regions, "region"),
-                if missing == 1 { "is" } else { "are" }
-            ))
-        },
-    };
-    Assessment { regions_confirmed: leader.regions_writable, ..counted }
 }
 
 fn unhealthy(summary: String) -> Assessment {

@@ -100,7 +100,7 @@ fn mutate_all(arguments: &Arguments, figures: &mut BTreeMap<String, u64>, failur
         let outcome = mutation.search();
         println!("{}", mutation.row(&outcome));
         match mutation {
-            Mutation::Without(_) | Mutation::WithoutSafeguard(_) => tried += 1,
+            Mutation::Without(_) => tried += 1,
             Mutation::With(_) => slips += 1,
         }
         match &outcome.broken {

@@ -1,7 +1,7 @@
 //! The invariants, and the situations that a search must reach. `proof/README.md` defines the invariants I1, I2
 //! and so on.
 
-use metasrv_core_proof::election::seen::Stands;
+use metasrv_core_proof::election::seen::PhaseSnapshot;
 use stateright::Property;
 
 use super::Elections;
@@ -45,12 +45,12 @@ pub fn all(model: &Elections) -> Vec<Property<Elections>> {
             Property::sometimes("a term is begun by one whose leadership is over", |_, world: &World| {
                 world.candidates.iter().any(|candidate| {
                     let begun = candidate.raise.is_some_and(|raise| raise.answer > 0);
-                    begun && matches!(candidate.seen.stands, Stands::Serving { until, .. } if until <= NOW)
+                    begun && matches!(candidate.seen.stands, PhaseSnapshot::Serving { until, .. } if until <= NOW)
                 })
             }),
             Property::sometimes("a win is none any more when it is read back", |_, world: &World| {
                 world.candidates.iter().any(|candidate| match candidate.seen.stands {
-                    Stands::ReadingBack { fence, .. } => !world.etcd.has_key(number(fence)),
+                    PhaseSnapshot::ReadingBack { fence, .. } => !world.etcd.has_key(number(fence)),
                     _ => false,
                 })
             }),
@@ -73,7 +73,7 @@ pub fn all(model: &Elections) -> Vec<Property<Elections>> {
 fn leading(world: &World) -> impl Iterator<Item = Option<&Lease>> {
     let leaders = world.candidates.iter().filter(|candidate| candidate.acts());
     leaders.filter_map(|leader| match leader.seen.stands {
-        Stands::Serving { lease, .. } => Some(world.etcd.lease(number(lease))),
+        PhaseSnapshot::Serving { lease, .. } => Some(world.etcd.lease(number(lease))),
         _ => None,
     })
 }

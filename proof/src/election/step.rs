@@ -1,6 +1,6 @@
 //! The steps of the model. Steps are atomic, and a search may postpone any step forever.
 
-use metasrv_core_proof::election::seen::Stands;
+use metasrv_core_proof::election::seen::PhaseSnapshot;
 use metasrv_core_proof::election::{
     Attempt, Effect, Event, KeySeen, LeaseId, LeaseSeen, Leave, StepDown, Vitals,
 };
@@ -177,7 +177,7 @@ pub fn take(model: &Elections, world: &mut World, step: Step) -> Option<()> {
         // etcd rejects a leader's write because the election key is gone.
         Step::IsRefused(of) => {
             let candidate = candidate_mut(world, of)?;
-            let Stands::Serving { fence, .. } = candidate.seen.stands else { return None };
+            let PhaseSnapshot::Serving { fence, .. } = candidate.seen.stands else { return None };
             let attempt = Attempt(candidate.seen.attempt);
             if world.etcd.has_key(u8::try_from(fence).ok()?) {
                 return None;
@@ -189,7 +189,9 @@ pub fn take(model: &Elections, world: &mut World, step: Step) -> Option<()> {
         // The leader has stopped granting leases, and resigns by deleting its election key.
         Step::HandsOver(of) => {
             let candidate = candidate_mut(world, of)?;
-            let Stands::Serving { lease, hands_over: true, .. } = candidate.seen.stands else { return None };
+            let PhaseSnapshot::Serving { lease, hands_over: true, .. } = candidate.seen.stands else {
+                return None;
+            };
             candidate.leads = false;
             let attempt = Attempt(candidate.seen.attempt);
             // If the key is already gone, etcd rejects the resignation, and this changes nothing.
@@ -257,12 +259,12 @@ fn happens(model: &Elections, world: &mut World, of: u8, event: Event) -> Option
     let candidate = candidate_mut(world, of)?;
     let before = candidate.seen;
     let mut election = candidate.election();
-    let held = matches!(before.stands, Stands::Serving { until, .. } if NOW < until);
+    let held = matches!(before.stands, PhaseSnapshot::Serving { until, .. } if NOW < until);
     let now = Then { held, unproved: candidate.unproved };
     let vitals = Vitals { proved_at: candidate.proved.then_some(NOW), rivals: Some(candidate.has_rivals) };
     let mut effects = election.step(NOW, Event::Vitals(vitals));
     effects.extend(election.step(NOW, event));
-    candidate.seen = election.seen();
+    candidate.seen = election.snapshot();
     if candidate.seen.attempt != before.attempt {
         candidate.lapsed = false;
     }
@@ -300,7 +302,7 @@ fn cause(model: &Elections, world: &mut World, of: u8, effect: Effect, now: Then
             candidate.grant = asked(numbered(attempt)?, 0, number);
         }
         Effect::KeepAlive(attempt, lease) => {
-            let serves = matches!(candidate.seen.stands, Stands::Serving { .. });
+            let serves = matches!(candidate.seen.stands, PhaseSnapshot::Serving { .. });
             if serves && candidate.has_rivals && !candidate.proved && now.unproved >= PROOF {
                 broken.get_or_insert(Broken::NotEarned);
             }

@@ -1,6 +1,6 @@
 //! A state of the model: etcd's leases and election keys, the candidates, and their calls in flight.
 
-use metasrv_core_proof::election::seen::Seen;
+use metasrv_core_proof::election::seen::ElectionSnapshot;
 use metasrv_core_proof::election::{Election, Event, Vitals};
 use metasrv_core_proof::time::BootTime;
 
@@ -96,7 +96,7 @@ pub struct Candidate {
     /// The rate of the candidate's clock.
     pub rate: Rate,
     /// A snapshot of the core's election state machine.
-    pub seen: Seen,
+    pub seen: ElectionSnapshot,
     /// Whether the candidate's self-checks (heartbeats to its own port) currently succeed.
     pub proved: bool,
     /// How long the self-checks have been failing, by the candidate's clock.
@@ -208,7 +208,7 @@ impl Candidate {
         election.step(NOW, Event::Vitals(Vitals { proved_at: Some(NOW), rivals: Some(true) }));
         Candidate {
             rate,
-            seen: election.seen(),
+            seen: election.snapshot(),
             proved: true,
             unproved: 0,
             is_new: false,
@@ -227,7 +227,7 @@ impl Candidate {
     /// Returns a candidate that has just started, and is alone in the election queue. Its state machine counts from
     /// `started_at`.
     pub fn alone(rate: Rate, started_at: BootTime) -> Candidate {
-        let seen = Election::new(timing(), 0, started_at).seen().aged(units(0), ago(OLDEST), NOW);
+        let seen = Election::new(timing(), 0, started_at).snapshot().aged(units(0), ago(OLDEST), NOW);
         Candidate { seen, proved: false, is_new: true, has_rivals: false, ..Candidate::new(rate) }
     }
 
@@ -255,6 +255,6 @@ impl Candidate {
 
     /// Rebuilds the core's state machine from the snapshot.
     pub fn election(&self) -> Election {
-        Election::as_seen(&self.seen, timing())
+        Election::from_snapshot(&self.seen, timing())
     }
 }

@@ -1,7 +1,7 @@
 //! A datanode: its role in the region, its lease and its messages in flight. The core computes the lease's length.
 
 use metasrv_core_proof::id::Epoch;
-use metasrv_core_proof::procedure::instruction::{Answer, Held, HeldAs, Instruction};
+use metasrv_core_proof::procedure::instruction::{Answer, HeldAs, Instruction, OpenRegion};
 use metasrv_core_proof::timing::usable_lease;
 
 use crate::clock::{NOW, Rate, Units, left, timing};
@@ -115,14 +115,14 @@ impl Node {
     }
 
     /// Returns the role and epoch that the datanode reports in a heartbeat.
-    pub fn held(&self) -> Option<Held> {
+    pub fn held(&self) -> Option<OpenRegion> {
         let (leads, epoch) = self.open?;
         let role = match leads {
             true if epoch <= self.stopped => HeldAs::Downgraded,
-            true => HeldAs::Leader,
+            true => HeldAs::Writer,
             false => HeldAs::Candidate,
         };
-        Some(Held { role, epoch: Epoch(epoch.into()) })
+        Some(OpenRegion { role, epoch: Epoch(epoch.into()) })
     }
 
     /// Applies the lease renewal in flight.

@@ -2,7 +2,7 @@
 
 use metasrv_core_proof::id::{Epoch, Incarnation, NodeId, RegionId};
 use metasrv_core_proof::procedure::ProcedureId;
-use metasrv_core_proof::procedure::migrate::{Migration, State, Why};
+use metasrv_core_proof::procedure::migrate::{Migration, RollbackReason, State};
 
 /// The id of the model's only region.
 pub const REGION: RegionId = RegionId(1);
@@ -81,7 +81,9 @@ impl Stage {
                 At::Pausing => State::Pausing,
                 At::Upgrading => State::Upgrading,
                 At::Closing => State::Closing,
-                At::Undoing { owes_epoch } => State::Undoing { why: Why::SourceSilent, owes_epoch },
+                At::Undoing { owes_epoch } => {
+                    State::Undoing { why: RollbackReason::SourceSilent, owes_epoch }
+                }
             },
             reason: String::new(),
         }

@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use metasrv_core_proof::id::Epoch;
 use metasrv_core_proof::procedure::Procedure;
-use metasrv_core_proof::procedure::instruction::{Held, HeldAs, Led, NodeView, Presence, Reply, Report};
+use metasrv_core_proof::procedure::instruction::{
+    HeldAs, NodeView, OpenRegion, Presence, RegionWriter, Reply, Report,
+};
 use metasrv_core_proof::procedure::migrate::{
-    Attempt, Migrating, Migration, Next, Observed, Patience, State, Why,
+    Attempt, Migrating, Migration, MigrationTimeouts, Next, Observed, RollbackReason, State,
 };
 
 use super::Migrations;
@@ -178,8 +180,8 @@ fn look(model: &Migrations, world: &mut World, replica: u8, impatient: bool, los
             presence: if lost == Some(node) { Presence::Lost } else { Presence::Reachable },
             report: report.map(|(fresh, open)| Report {
                 at: if fresh { NOW } else { NOW.before(units(1)) },
-                held: open.map(|(leads, epoch)| Held {
-                    role: if leads { HeldAs::Leader } else { HeldAs::Candidate },
+                held: open.map(|(leads, epoch)| OpenRegion {
+                    role: if leads { HeldAs::Writer } else { HeldAs::Candidate },
                     epoch: Epoch(epoch.into()),
                 }),
             }),
@@ -191,7 +193,10 @@ fn look(model: &Migrations, world: &mut World, replica: u8, impatient: bool, los
         Some(Reply { node: node_id(node), process: process(node), epoch, answer })
     });
     let seen = Observed {
-        route: Some(Led { node: node_id(leader.route.node), epoch: Epoch(leader.route.epoch.into()) }),
+        route: Some(RegionWriter {
+            node: node_id(leader.route.node),
+            epoch: Epoch(leader.route.epoch.into()),
+        }),
         from: view(stage.from),
         to: view(stage.to()),
         replies: replies.collect(),
@@ -208,7 +213,7 @@ fn look(model: &Migrations, world: &mut World, replica: u8, impatient: bool, los
     // Before the source's reply arrives, the overall timeout can expire too.
     let is_slow = is_stopping && lost.is_none();
     let long = if impatient { Duration::ZERO } else { Duration::from_secs(100) };
-    let patience = Patience {
+    let patience = MigrationTimeouts {
         overall: if is_slow { Duration::from_secs(100) } else { long },
         flush: flush.unwrap_or(long),
         gap: long,
@@ -234,7 +239,7 @@ fn look(model: &Migrations, world: &mut World, replica: u8, impatient: bool, los
         }
         Next::GoOn(_) if is_slow && !impatient => world.broken = Some(Broken::SlowStopOvertaken),
         Next::Persist(then)
-            if is_slow && matches!(then.state, State::Undoing { why: Why::SourceSilent, .. }) =>
+            if is_slow && matches!(then.state, State::Undoing { why: RollbackReason::SourceSilent, .. }) =>
         {
             world.broken = Some(Broken::SlowStopUndone)
         }
@@ -285,7 +290,7 @@ fn hear(model: &Migrations, world: &mut World, node: u8, by: u8) -> Option<()> {
     let stage = leader.stage.0.map(|stage| stage.migration());
     // Withhold the lease as soon as the transaction is sent, so that the migration need not wait for a later renewal.
     let sent = leader.flight.and_then(|flight| flight.stage).map(|stage| stage.migration());
-    let route = Led { node: node_id(leader.route.node), epoch: Epoch(leader.route.epoch.into()) };
+    let route = RegionWriter { node: node_id(leader.route.node), epoch: Epoch(leader.route.epoch.into()) };
     let withholds =
         |migration: &Option<Migration>| migration.as_ref().and_then(Migration::withholds) == Some(route);
     let (is_routed, epoch) = (leader.route.node == node, leader.route.epoch);
@@ -298,7 +303,7 @@ fn hear(model: &Migrations, world: &mut World, node: u8, by: u8) -> Option<()> {
             node_mut(world, node)?.told = Some(Told::Close(epoch));
         }
     } else if !withholds(&stage) && !withholds(&sent) {
-        let renews = held == Some(Held { role: HeldAs::Leader, epoch: Epoch(epoch.into()) });
+        let renews = held == Some(OpenRegion { role: HeldAs::Writer, epoch: Epoch(epoch.into()) });
         // A new writer is told to open the region either by the migration or by this response. In fencing mode leases
         // do not affect safety, so the model grants none.
         if renews && !model.bounds.fences {

@@ -1,6 +1,6 @@
 //! The invariants, and the situations that a search must reach.
 
-use metasrv_core_proof::keyspace::flaw;
+use metasrv_core_proof::keyspace::find_gap_or_overlap;
 use stateright::Property;
 
 use super::world::{At, Held, LEFT, Put, RIGHT, Route, SECOND, World, at, has};
@@ -14,7 +14,7 @@ pub fn all(bounds: Bounds) -> Vec<Property<Ranges>> {
             writers(model, world, 0) <= 1 && writers(model, world, 1) <= 1
         }),
         Property::always("RangesTile", |_, world: &World| {
-            flaw(world.routes.iter().flatten().map(range)).is_none()
+            find_gap_or_overlap(world.routes.iter().flatten().map(range)).is_none()
         }),
         Property::always("KeyEpochsRise", |_, world: &World| !world.fell),
         Property::always("AcknowledgedStays", is_kept),

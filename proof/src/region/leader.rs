@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 
 use metasrv_core_proof::detector::Health;
-use metasrv_core_proof::failover::{Certificate, Gone, Held, Proof, Situation, Tenure, plan};
-use metasrv_core_proof::failover_brake::Verdict;
+use metasrv_core_proof::failover::{AssignedRegion, ExitProof, LostNode, Proof, Situation, Tenure, plan};
+use metasrv_core_proof::failover_brake::BrakeDecision;
 use metasrv_core_proof::grant::{Reported, decide};
 use metasrv_core_proof::id::{Epoch, Incarnation, NodeId, RegionId, Term};
-use metasrv_core_proof::incarnation::{Holder, Holds, Standing};
+use metasrv_core_proof::incarnation::{AdmissionStatus, Holder, Holds};
 use metasrv_core_proof::lease::{LeadershipLease, Renewal};
 use metasrv_core_proof::older_leases::takeover_wait;
 use metasrv_core_proof::placement::Candidate;
@@ -141,15 +141,17 @@ impl Leader {
             timing().grant_wait(),
             NOW,
         ) {
-            Standing::Current => (self.grant(process, node, epoch, slip), None),
-            Standing::Admissible if !entry.recording => {
+            AdmissionStatus::Current => (self.grant(process, node, epoch, slip), None),
+            AdmissionStatus::Admissible if !entry.recording => {
                 entry.recording = true;
                 (None, Some(self.admit(process, node, slip)))
             }
-            Standing::Stale(_) if slip == Some(Slip::GrantsWhileRecording) => {
+            AdmissionStatus::Stale(_) if slip == Some(Slip::GrantsWhileRecording) => {
                 (self.grant(process, node, epoch, slip), None)
             }
-            Standing::Admissible | Standing::Waits(_) | Standing::Stale(_) => (None, None),
+            AdmissionStatus::Admissible | AdmissionStatus::Waits(_) | AdmissionStatus::Stale(_) => {
+                (None, None)
+            }
         }
     }
 
@@ -198,7 +200,7 @@ impl Leader {
         let to = 1_u8.checked_sub(from)?;
         let entry = self.nodes.get(usize::from(from))?;
         let candidates = [from, to].map(|node| Candidate::new(node_id(node), usize::from(node == from)));
-        let held = [Held {
+        let held = [AssignedRegion {
             region: REGION,
             epoch: core_epoch(self.route.epoch),
             group: None,
@@ -210,8 +212,8 @@ impl Leader {
             storage: "",
             unserved: None,
         }];
-        let certificate = |ended| Certificate { ended: incarnation(ended), proof: Proof::Reaped };
-        let gone = [Gone {
+        let certificate = |ended| ExitProof { ended: incarnation(ended), proof: Proof::Reaped };
+        let gone = [LostNode {
             node: node_id(from),
             health: Health::Lost { since: NOW },
             holder: entry.holder.current(),
@@ -223,12 +225,12 @@ impl Leader {
             grant_wait: timing().grant_wait(),
             old_leases_expired_at: after(self.settles_in),
             storages_refuse: false,
-            verdict: &Verdict::Proceed { at_most: 1 },
+            verdict: &BrakeDecision::Proceed { at_most: 1 },
             restarting: &BTreeMap::new(),
             candidates: &candidates,
             groups: &BTreeMap::new(),
         };
-        let takeover = plan(&situation, NOW).takeovers.first().copied()?;
+        let takeover = plan(&situation, &Default::default(), NOW).takeovers.first().copied()?;
         Some(self.change_route(to, model_epoch(takeover.epoch), None))
     }
 

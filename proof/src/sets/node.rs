@@ -2,7 +2,7 @@
 
 use metasrv_core_proof::digest::Digest;
 use metasrv_core_proof::id::{Epoch, RegionId};
-use metasrv_core_proof::procedure::instruction::{Held, HeldAs};
+use metasrv_core_proof::procedure::instruction::{HeldAs, OpenRegion};
 use metasrv_core_proof::timing::usable_lease;
 
 use super::world::{Answer, REGIONS, Report, Request};
@@ -88,16 +88,16 @@ impl Node {
     }
 
     /// Returns the role and epoch that the datanode reports for `region`.
-    pub fn held(&self, region: usize) -> Option<Held> {
+    pub fn held(&self, region: usize) -> Option<OpenRegion> {
         let open = self.open.get(region).copied().flatten()?;
         let is_stopped = self.is_stopped(region, open.epoch);
-        let role = if is_stopped { HeldAs::Downgraded } else { HeldAs::Leader };
-        Some(Held { role, epoch: Epoch(open.epoch.into()) })
+        let role = if is_stopped { HeldAs::Downgraded } else { HeldAs::Writer };
+        Some(OpenRegion { role, epoch: Epoch(open.epoch.into()) })
     }
 
     /// Builds the next heartbeat, and marks all changes as reported.
     pub fn beat(&mut self) -> Request {
-        let all: [Option<Held>; REGIONS] = std::array::from_fn(|region| self.held(region));
+        let all: [Option<OpenRegion>; REGIONS] = std::array::from_fn(|region| self.held(region));
         let stated = (0..).zip(all).filter_map(|(region, held)| Some((RegionId(region), held?)));
         let report = std::mem::replace(&mut self.report, Report::Changes);
         let unsaid = std::mem::take(&mut self.unsaid);
@@ -109,7 +109,7 @@ impl Node {
         Request {
             age: 0,
             version: self.version,
-            digest: Digest::of(stated),
+            digest: Digest::from_regions(stated),
             report,
             says: std::array::from_fn(|region| says(region).then(|| all.get(region).copied().flatten())),
         }

@@ -3,7 +3,7 @@
 use metasrv_core_proof::digest::Digest;
 use metasrv_core_proof::id::{Epoch, RegionId};
 use metasrv_core_proof::node_regions::{NodeRegions, Route};
-use metasrv_core_proof::procedure::instruction::Held;
+use metasrv_core_proof::procedure::instruction::OpenRegion;
 use metasrv_core_proof::time::BootTime;
 
 use super::node::{Node, STALE};
@@ -113,7 +113,7 @@ pub struct Request {
     /// How the heartbeat describes the region set.
     pub report: Report,
     /// The report on each region: `None` if it is not mentioned, and `Some(None)` if it is closed.
-    pub says: [Option<Option<Held>>; REGIONS],
+    pub says: [Option<Option<OpenRegion>>; REGIONS],
 }
 
 /// The response to a heartbeat or datagram.

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use metasrv_core_proof::id::{NodeId, RegionId};
 use metasrv_core_proof::sharding::{
-    Advice, Auto, Datanode, Found, Keyspace, Region, Sharding, Step, Still, View, halve,
+    Advice, Auto, Datanode, Keyspace, Region, SchedulingPause, Sharding, SplitKeyResult, Step, View, halve,
 };
 use metasrv_core_proof::time::BootTime;
 
@@ -37,7 +37,7 @@ pub struct Setup {
     /// The keyspace's sharding mode. With `None`, the rules never run.
     pub rules: Option<Auto>,
     /// The leader's reason to pause the planning of splits, moves and merges, if any. It applies to the whole run.
-    pub still: Option<Still>,
+    pub still: Option<SchedulingPause>,
     /// The length of the run, in seconds.
     pub seconds: u64,
     /// The seed for random placement, sampling and noise.
@@ -71,7 +71,7 @@ pub struct Instant {
     /// The output of the sharding rules, if a round was due.
     pub advice: Option<Advice>,
     /// The result of the datanode's search for a bound, for each planned split.
-    pub found: Vec<Found>,
+    pub found: Vec<SplitKeyResult>,
 }
 
 struct World {
@@ -179,7 +179,11 @@ impl World {
         };
         let datanodes: Vec<Datanode<'_>> = (0..setup.datanodes).map(datanode).collect();
         let keyspaces = std::slice::from_ref(&self.keyspace);
-        sharding.round(&View { datanodes: &datanodes, keyspaces, still: setup.still }, now)
+        sharding.round(
+            &View { datanodes: &datanodes, keyspaces, still: setup.still },
+            &Default::default(),
+            now,
+        )
     }
 
     fn place(&self, region: RegionId) -> usize {
@@ -188,7 +192,7 @@ impl World {
     }
 
     /// Executes a planned split, move or merge. For a split, returns the result of the search for a bound.
-    fn take(&mut self, step: Step, sharding: &mut Sharding, now: BootTime) -> Option<Found> {
+    fn take(&mut self, step: Step, sharding: &mut Sharding, now: BootTime) -> Option<SplitKeyResult> {
         match step {
             Step::Split { region } => {
                 let at = self.place(region);
@@ -218,7 +222,7 @@ impl World {
     }
 
     /// Chooses the cell at which to split the region at index `at`, from a sample of its keys, as a datanode does.
-    fn find_bound(&mut self, at: usize) -> (Option<usize>, Found) {
+    fn find_bound(&mut self, at: usize) -> (Option<usize>, SplitKeyResult) {
         let (start, end) = (self.starts[at], self.end(at));
         let (low, high) = (self.below[start], self.below[end]);
         let mut sampled: Vec<usize> = (0..SAMPLED)

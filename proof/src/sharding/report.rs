@@ -1,6 +1,6 @@
 //! Summary statistics of a sharding run.
 
-use metasrv_core_proof::sharding::{Found, Step};
+use metasrv_core_proof::sharding::{SplitKeyResult, Step};
 use metasrv_core_proof::time::BootTime;
 
 use super::Instant;
@@ -41,7 +41,7 @@ impl Report {
             steps().filter(|planned| is_one(&planned.step)).count() as f64 / hours
         };
         let found = counted.iter().flat_map(|instant| &instant.found);
-        let splits = found.filter(|found| matches!(found, Found::Bound { .. })).count();
+        let splits = found.filter(|found| matches!(found, SplitKeyResult::Bound { .. })).count();
         Report {
             average: loads.iter().sum::<f64>() / loads.len() as f64,
             p95: loads.get(loads.len() * 95 / 100).copied().unwrap_or_default(),

@@ -54,12 +54,12 @@ mod tests {
     use metasrv_store::etcd::store::EtcdStore;
     use metasrv_store::store::{Change, ListPosition, Store as _, Txn};
 
-    use crate::etcd::served::Served;
+    use crate::etcd::served::EtcdService;
 
     /// A leader renews its deadline only after a keep-alive and a read of its key have both succeeded.
     #[tokio::test]
     async fn a_deposed_leader_learns_that_its_key_is_gone() {
-        let served = Served::start().await.unwrap();
+        let served = EtcdService::start().await.unwrap();
         let election = EtcdElection::new(&served.endpoints()).unwrap();
         let ttl = Duration::from_secs(600);
         let (lease, _) = election.grant(ttl).await.unwrap();
@@ -79,7 +79,7 @@ mod tests {
     /// The reader has seen no revision before, like a restore or a new leader.
     #[tokio::test]
     async fn no_read_misses_a_change_of_another_process() {
-        let served = Served::start().await.unwrap();
+        let served = EtcdService::start().await.unwrap();
         let [writer, reader] = [(); 2].map(|()| EtcdStore::new(&served.endpoints()).unwrap());
         served.etcd.set_old_bugs(true);
         let changes = vec![Change::Put { key: "/a".to_owned(), value: Vec::new() }];

@@ -13,9 +13,10 @@ mod state;
 mod txn;
 mod watch;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::watch as value;
@@ -261,11 +262,11 @@ impl ModelEtcd {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.shared.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.state.lock()
     }
 
     fn health(&self) -> MutexGuard<'_, Health> {
-        self.shared.health.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.health.lock()
     }
 
     fn changed(&self) {

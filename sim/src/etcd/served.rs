@@ -15,19 +15,19 @@ use super::{MEMBERS, ModelEtcd};
 const TICK: Duration = Duration::from_millis(20);
 
 /// A model etcd whose members listen on loopback ports until this value is dropped.
-pub struct Served {
+pub struct EtcdService {
     /// The model, through which a test injects faults.
     pub etcd: ModelEtcd,
     endpoints: Vec<String>,
     _tasks: JoinSet<()>,
 }
 
-impl Served {
+impl EtcdService {
     /// Starts an empty model.
     ///
     /// # Errors
     /// Fails if no loopback port can be bound.
-    pub async fn start() -> std::io::Result<Served> {
+    pub async fn start() -> std::io::Result<EtcdService> {
         let etcd = ModelEtcd::new(1);
         let (mut endpoints, mut tasks) = (Vec::new(), JoinSet::new());
         for member in 0..MEMBERS {
@@ -35,7 +35,7 @@ impl Served {
             endpoints.push(format!("http://{}", listener.local_addr()?));
             let server = etcd.member(member).serve_with_incoming(TcpIncoming::from(listener));
             tasks.spawn(async move {
-                // The server runs until `Served` is dropped, which aborts this task.
+                // The server runs until `EtcdService` is dropped, which aborts this task.
                 let _ = server.await;
             });
         }
@@ -47,7 +47,7 @@ impl Served {
             }
         });
         etcd.advance(SystemClock.now().as_nanos());
-        Ok(Served { etcd, endpoints, _tasks: tasks })
+        Ok(EtcdService { etcd, endpoints, _tasks: tasks })
     }
 
     /// Returns `http://host:port` of each member.

@@ -1,6 +1,6 @@
 //! The rules whose removal the interruption test must detect. `make mutations` tries each.
 
-use metasrv_core::guard::{Rule, Safeguard};
+use metasrv_core::guard::Rule;
 
 /// A removal of rules, and the cases that must detect it.
 #[derive(Clone, Copy, Debug)]
@@ -28,7 +28,7 @@ const fn mutation(without: &'static [&'static str], cases: &'static str, failure
 pub const ALL: &[Mutation] = &[
     mutation(&[Rule::FailedOpenCloses.name()], "split/failover/on", "region left open"),
     mutation(
-        &[Rule::FailedOpenCloses.name(), Rule::WriterChecksEpoch.name(), Safeguard::OpenChecksServed.name()],
+        &[Rule::FailedOpenCloses.name(), Rule::WriterChecksEpoch.name(), Rule::OpenChecksServed.name()],
         "split/failover/on",
         "wrong value",
     ),

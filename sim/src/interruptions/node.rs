@@ -99,7 +99,7 @@ impl Node {
     /// Whether this process may write to the region under this epoch.
     pub fn leads(&self, region: u64, epoch: u64) -> bool {
         let open = self.running.get().and_then(|running| running.keeper.region(RegionId(region)));
-        open.is_some_and(|open| open.epoch().0 == epoch && open.role() == RegionRole::Leader)
+        open.is_some_and(|open| open.epoch().0 == epoch && open.role() == RegionRole::Writer)
     }
 
     /// The regions that the storage reports as open.

@@ -2,10 +2,11 @@
 
 use std::num::NonZeroUsize;
 use std::process::{Command, ExitCode, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use clap::{Parser, ValueEnum as _};
+use parking_lot::Mutex;
 
 use super::Storage;
 use super::case::{Case, Change, Fault, Fencing};
@@ -226,11 +227,11 @@ fn run_many(
             if !on_failure(planned, &failure) {
                 next.store(cases.len(), Ordering::SeqCst);
             }
-            failures.lock().unwrap_or_else(PoisonError::into_inner).push((index, planned.case, failure));
+            failures.lock().push((index, planned.case, failure));
         }
     };
     std::thread::scope(|scope| (0..jobs.max(1)).for_each(|_| drop(scope.spawn(work))));
-    let mut failures = failures.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let mut failures = failures.into_inner();
     failures.sort_by_key(|(index, ..)| *index);
     failures.into_iter().map(|(_, case, failure)| (case, failure)).collect()
 }

@@ -189,7 +189,7 @@ impl Scenario<'_> {
     fn await_failover(&mut self) -> Step {
         let began = self.cluster.now();
         probe(self.cluster)?;
-        // The target of a migration leads no region yet, so writers alone do not show that the leader has noticed its loss.
+        // The target of a migration owns no region yet, so writers alone do not show that the leader has noticed its loss.
         self.cluster.sleep(TIMING.grant_wait())?;
         self.verify()?;
         match self.cluster.now() - began {

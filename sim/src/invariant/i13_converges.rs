@@ -10,7 +10,6 @@
 //!
 //! The conditions must still hold at the end of the run.
 
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use super::routes;
@@ -29,13 +28,13 @@ pub fn missing(world: &World) -> Option<String> {
     if let Some(what) = region_without_writer(world) {
         return Some(what);
     }
-    let written_at = world.desk.written_at.lock().unwrap_or_else(PoisonError::into_inner);
+    let written_at = world.desk.written_at.lock();
     let is_old = |key: &&u8| written_at.get(key).is_none_or(|at| *at < world.healed_at);
     if let Some(key) = KEYS.iter().find(is_old) {
         return Some(format!("no client has written to key {} since", char::from(*key)));
     }
     drop(written_at);
-    let check = world.desk.check.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let check = world.desk.check.lock().clone();
     let Some(check) = check else { return Some("the operator has no answer yet".to_owned()) };
     if !check.findings.is_empty() {
         return Some(format!("the store does not fit together: {}", check.findings.join("; ")));

@@ -13,9 +13,10 @@ mod pipe;
 mod socket;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Waker;
 
+use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -115,7 +116,7 @@ impl Net {
     }
 
     fn locked(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Advances to `now`, in nanoseconds of true time, and delivers everything that is due.
@@ -208,7 +209,7 @@ impl Net {
     /// Accepts or refuses a connection request. If either direction is cut, schedules a retransmission
     /// instead.
     fn answer(&self, state: &mut State, asked: &Arc<Mutex<Asked>>, wakers: &mut Vec<Waker>) {
-        let mut open = asked.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = asked.lock();
         if open.given_up || open.answer.is_some() {
             return;
         }

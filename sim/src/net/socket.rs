@@ -3,11 +3,12 @@
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use async_trait::async_trait;
 use metasrv_tls::dial::{Connection, Network};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_stream::Stream;
 use tonic::transport::server::Connected;
@@ -189,7 +190,7 @@ impl NetworkOf {
         }
         let asking = GivenUp(Arc::clone(&asked));
         let answer = poll_fn(|context| {
-            let mut asked = asked.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut asked = asked.lock();
             match asked.answer.take() {
                 Some(answer) => Poll::Ready(answer),
                 None => {
@@ -210,7 +211,7 @@ struct GivenUp(Arc<Mutex<Asked>>);
 impl Drop for GivenUp {
     fn drop(&mut self) {
         let unused = {
-            let mut asked = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut asked = self.0.lock();
             asked.given_up = true;
             asked.answer.take()
         };

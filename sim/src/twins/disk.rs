@@ -1,10 +1,11 @@
 //! The storage of a site. It follows the SDK's manual, and records the ranges of its regions and a catalog.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use datanode::{Catalog, Epoch, KeyRange, OpenRequest, Recovery, RegionError, RegionId, StoredRegion};
+use parking_lot::{Mutex, MutexGuard};
 
 /// The kinds of storage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -59,7 +60,7 @@ pub(super) struct Region {
 
 impl Disk {
     pub fn content(&self) -> MutexGuard<'_, Content> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns an independent storage with the same content.

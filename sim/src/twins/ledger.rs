@@ -2,10 +2,11 @@
 //! A rollback of the metadata store does not change it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_client::Identity;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::Site;
 use crate::run::Broken;
@@ -42,7 +43,7 @@ pub(super) struct Entries {
 
 impl Ledger {
     pub fn entries(&self) -> MutexGuard<'_, Entries> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -17,7 +17,7 @@ mod world;
 
 use std::time::Duration;
 
-use metasrv_core::guard::Safeguard;
+use metasrv_core::guard::Rule;
 use metasrv_core::timing::Timing;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -82,23 +82,23 @@ const ROTATION: [Scenario; 10] = [
 ];
 
 /// The rules whose removal this phase detects, each with its scenario and storage. The model or a unit test also checks most.
-const RULES: [(Safeguard, Scenario, Kind); 6] = [
-    (Safeguard::RequestNamesInstallation, Scenario::DatanodeAddress, Kind::Fencing),
-    (Safeguard::UnnamedStorageIsPrivate, Scenario::PrivateDisks, Kind::Private),
-    (Safeguard::DroppedHoldersAreAwaited, Scenario::Recreation, Kind::Singleton),
-    (Safeguard::LostTermsHoldGrants, Scenario::Rollback, Kind::Singleton),
-    (Safeguard::ColdLeaderHolds, Scenario::Rollback, Kind::Singleton),
-    (Safeguard::StampsShowRollback, Scenario::Rollback, Kind::Singleton),
+const RULES: [(Rule, Scenario, Kind); 6] = [
+    (Rule::RequestNamesInstallation, Scenario::DatanodeAddress, Kind::Fencing),
+    (Rule::UnnamedStorageIsPrivate, Scenario::PrivateDisks, Kind::Private),
+    (Rule::DroppedHoldersAreAwaited, Scenario::Recreation, Kind::Singleton),
+    (Rule::LostTermsHoldGrants, Scenario::Rollback, Kind::Singleton),
+    (Rule::ColdLeaderHolds, Scenario::Rollback, Kind::Singleton),
+    (Rule::StampsShowRollback, Scenario::Rollback, Kind::Singleton),
 ];
 
 /// Returns the rules whose removal this phase detects.
-pub fn rules() -> impl Iterator<Item = Safeguard> {
+pub fn rules() -> impl Iterator<Item = Rule> {
     RULES.into_iter().map(|(rule, ..)| rule)
 }
 
 /// Returns the scenario and the storage that detect a mutation, or `None` if another phase detects it.
 fn detector(mutation: Mutation) -> Option<(Scenario, Kind)> {
-    let found = RULES.into_iter().find(|(rule, ..)| mutation == Mutation::WithoutSafeguard(*rule));
+    let found = RULES.into_iter().find(|(rule, ..)| mutation == Mutation::Without(*rule));
     found.map(|(_, scenario, kind)| (scenario, kind))
 }
 

@@ -2,15 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::error::Error;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use datanode::{
     Abilities, BootTime, Clock as _, Epoch, HandleControl, HandlerError, HeartbeatResponseHandler,
-    HeartbeatTask, HeartbeatTaskOptions, KeyRange, OpenAs, OpenOptions, OpenRequest, Position,
-    RegionAliveKeeper, RegionError, RegionId, RegionRole, RegionServer, RegionStat, ResponseContext, Storage,
-    WriteGuard,
+    HeartbeatTask, HeartbeatTaskOptions, KeyRange, OpenOptions, OpenRequest, Position, RegionAliveKeeper,
+    RegionError, RegionId, RegionRole, RegionServer, RegionStat, ResponseContext, Storage, WriteGuard,
 };
 use metasrv_client::{MetaClient, MetaClientConfig};
 use metasrv_proto::admin::key_value_server::{KeyValue, KeyValueServer};
@@ -18,6 +17,7 @@ use metasrv_proto::admin::{
     DatanodeStatusRequest, DatanodeStatusResponse, GetRequest, GetResponse, PutRequest, PutResponse,
     ScanRequest, ScanResponse,
 };
+use parking_lot::{Mutex, MutexGuard};
 use rand::RngExt as _;
 use tokio::time::sleep;
 use tonic::transport::Server;
@@ -115,7 +115,7 @@ impl Node {
             let Lease { region, epoch, .. } = open.lease;
             let leads = keeper
                 .region(region)
-                .is_some_and(|it| it.role() == RegionRole::Leader && it.epoch() == epoch);
+                .is_some_and(|it| it.role() == RegionRole::Writer && it.epoch() == epoch);
             let runs = open.program.as_ref().is_some_and(|guard| self.clock.now() < guard.until());
             (leads || runs) && !self.is_fenced(&open.lease)
         };
@@ -127,7 +127,7 @@ impl Node {
     }
 
     fn regions(&self) -> MutexGuard<'_, BTreeMap<RegionId, Open>> {
-        self.state.regions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.regions.lock()
     }
 
     fn is_fenced(&self, lease: &Lease) -> bool {
@@ -213,11 +213,8 @@ async fn latency() {
 
 #[async_trait]
 impl RegionServer for Node {
-    async fn open(&self, region: RegionId, options: OpenOptions) -> Result<(), RegionError> {
-        match options.kind {
-            OpenAs::Leader => self.open_for_writing(&OpenRequest::new(region, options.epoch)).await,
-            OpenAs::Candidate => Ok(()),
-        }
+    async fn open(&self, _: RegionId, _: OpenOptions) -> Result<(), RegionError> {
+        Ok(())
     }
 
     async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
@@ -254,7 +251,7 @@ impl RegionServer for Node {
     async fn set_role(&self, region: RegionId, epoch: Epoch, role: RegionRole) {
         let mut regions = self.regions();
         let open =
-            regions.get_mut(&region).filter(|it| it.lease.epoch == epoch && role == RegionRole::Downgrading);
+            regions.get_mut(&region).filter(|it| it.lease.epoch == epoch && role == RegionRole::Stopped);
         open.into_iter().for_each(|open| open.begin_stop(self.clock.now()));
     }
 

@@ -5,12 +5,13 @@
 //! from the send time of the heartbeat that renewed it.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use metasrv_core::time::BootTime;
 use metasrv_proto::udp_renewal::{BYTES, Datagram, Key, Kind};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::net::UdpSocket;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
@@ -75,7 +76,7 @@ impl Drop for Fleet {
 }
 
 fn lock_progress(progress: &Mutex<LeaseProgress>) -> MutexGuard<'_, LeaseProgress> {
-    progress.lock().unwrap_or_else(PoisonError::into_inner)
+    progress.lock()
 }
 
 impl Fleet {

@@ -15,7 +15,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -28,6 +28,7 @@ use metasrv_tests::secured::Secured;
 use metasrv_tests::sidecar::{Apps, KEYSPACE, late_work, public_addr, seconds};
 use metasrv_tests::wait::{PATIENCE, reach};
 use metasrv_tests::websocket::WebSocket;
+use parking_lot::Mutex;
 use rand::seq::IndexedRandom as _;
 use rustix::process::Signal;
 use serde_json::json;
@@ -37,7 +38,6 @@ use tokio::time::{sleep, timeout};
 use crate::order::{Order, Scale, faults};
 use crate::report::{count, percentile};
 use crate::storage::StorageKind;
-use crate::workload::lock;
 
 const ROOMS: usize = 40;
 const MEMBERS_PER_ROOM: usize = 3;
@@ -193,11 +193,11 @@ impl Servers {
     /// Gives the clients the addresses of the running servers, and waits until the cluster is healthy.
     async fn settle(&mut self) -> Result<(), String> {
         if let Some(nginx) = &self.nginx {
-            *lock(&self.addrs) = vec![format!("127.0.0.1:{}", nginx.port)];
+            *self.addrs.lock() = vec![format!("127.0.0.1:{}", nginx.port)];
             return Ok(());
         }
         let running = self.servers.iter().filter(|(process, _)| process.is_some());
-        *lock(&self.addrs) = running.map(|(_, addr)| addr.clone()).collect();
+        *self.addrs.lock() = running.map(|(_, addr)| addr.clone()).collect();
         if self.crashes >= 3 {
             let is_served =
                 async || match &self.site.command("region list --no-writer -o json").await?.rows()[..] {
@@ -217,7 +217,7 @@ impl Servers {
             Change::Start(_) => {}
             Change::End(at, signal) => {
                 let mut process = self.servers[at].0.take().ok_or("the server does not run")?;
-                lock(&self.addrs).retain(|addr| *addr != self.servers[at].1);
+                self.addrs.lock().retain(|addr| *addr != self.servers[at].1);
                 process.signal(signal);
                 process.ended(PATIENCE).await;
             }
@@ -265,18 +265,18 @@ type Seat = Arc<Mutex<Option<(String, f64)>>>;
 /// Stays in a room, and joins it again whenever the connection ends.
 async fn member(room: usize, addrs: Arc<Mutex<Vec<String>>>, seat: Seat) {
     loop {
-        let addr = lock(&addrs).choose(&mut rand::rng()).cloned().unwrap_or_default();
+        let addr = addrs.lock().choose(&mut rand::rng()).cloned().unwrap_or_default();
         if let Ok(Ok(mut socket)) =
             timeout(SILENCE, WebSocket::connect(&addr, &format!("/keys/{room}/socket"))).await
         {
             let mut sent_at = seconds();
             while let Ok(Some(reply)) = timeout(SILENCE, socket.exchange("hello")).await {
-                *lock(&seat) = reply.split(' ').next().map(|process| (process.to_owned(), sent_at));
+                *seat.lock() = reply.split(' ').next().map(|process| (process.to_owned(), sent_at));
                 sleep(MESSAGE_INTERVAL).await;
                 sent_at = seconds();
             }
         }
-        *lock(&seat) = None;
+        *seat.lock() = None;
         sleep(MESSAGE_INTERVAL / 5).await;
     }
 }
@@ -286,7 +286,7 @@ async fn count_split(seats: &[Seat]) -> Result<usize, String> {
     let look = async || {
         let since = seconds();
         let fresh =
-            |seat: &Seat| lock(seat).clone().filter(|(_, at)| *at > since).map(|(process, _)| process);
+            |seat: &Seat| seat.lock().clone().filter(|(_, at)| *at > since).map(|(process, _)| process);
         let all = async || seats.iter().map(fresh).collect::<Option<Vec<_>>>().ok_or_else(String::new);
         reach("every member has a reply", all).await
     };
@@ -343,7 +343,7 @@ async fn lost_sessions(
     for (name, change, undo) in cases {
         let mut counts = Vec::new();
         for _ in 0..rounds {
-            let (addrs, mut sockets) = (lock(&servers.addrs).clone(), Vec::new());
+            let (addrs, mut sockets) = (servers.addrs.lock().clone(), Vec::new());
             for (key, addr) in (0..SESSIONS).zip(addrs.iter().cycle()) {
                 let path = format!("/keys/{key}/socket");
                 sockets.push(reach("a session opens", async || WebSocket::connect(addr, &path).await).await?);
@@ -372,12 +372,12 @@ async fn increment(
 ) {
     let mut acknowledged = 0_u64;
     loop {
-        let (addr, sent_at) = (lock(&addrs).choose(&mut rand::rng()).cloned().unwrap_or_default(), seconds());
+        let (addr, sent_at) = (addrs.lock().choose(&mut rand::rng()).cloned().unwrap_or_default(), seconds());
         let reply =
             post(&addr, &format!("/keys/{key}/count"), "").await.ok().filter(|reply| reply.status == 200);
         if let Some(value) = reply.and_then(|reply| reply.body.parse().ok()) {
-            lock(&lost).extend((value <= acknowledged).then_some(key));
-            (acknowledged, *lock(&seat)) = (value, Some((String::new(), sent_at)));
+            lost.lock().extend((value <= acknowledged).then_some(key));
+            (acknowledged, *seat.lock()) = (value, Some((String::new(), sent_at)));
         }
         sleep(MESSAGE_INTERVAL).await;
     }
@@ -397,10 +397,10 @@ async fn lost_state(scale: Scale, rounds: usize) -> Result<usize, String> {
     for change in planned_changes(servers.servers.len() - 1).repeat(rounds) {
         count_split(&seats).await?;
         servers.apply(change).await?;
-        println!("state, {change:?}: {} of {ROOMS} counters are lost", lock(&lost).len());
+        println!("state, {change:?}: {} of {ROOMS} counters are lost", lost.lock().len());
     }
     count_split(&seats).await?;
-    Ok(lock(&lost).len())
+    Ok(lost.lock().len())
 }
 
 /// Returns the number of times that an application ran after its successor had started.

@@ -12,7 +12,8 @@
 //!
 //! [`crate::rooms`] has the other faults with this prefix.
 
-use std::sync::{Arc, Mutex};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_tests::figures::Figures;
@@ -30,7 +31,7 @@ use crate::order::{Order, Scale, faults};
 use crate::report::{Figure, Summary, count};
 use crate::status::evidence::Evidence;
 use crate::storage::StorageKind;
-use crate::workload::{Key, lock};
+use crate::workload::Key;
 use crate::world::{Setup, World};
 
 const CLIENTS: usize = 2;
@@ -153,13 +154,13 @@ async fn increment(client: String, addrs: Arc<Mutex<Vec<String>>>, evidence: Arc
     let (key, mut failures) = (Key::ranged(client.clone()), 0);
     loop {
         let addr = {
-            let addrs = lock(&addrs);
+            let addrs = addrs.lock();
             addrs[rand::rng().random_range(0..addrs.len())].clone()
         };
         let began = now();
         let reply = post(&addr, &format!("/keys/{client}-{failures}/increment"), "").await;
         let has_succeeded = reply.is_ok_and(|reply| reply.status == 200);
-        lock(&evidence).record(&key, began, has_succeeded, now());
+        evidence.lock().record(&key, began, has_succeeded, now());
         failures += u64::from(!has_succeeded);
         sleep(REQUEST_INTERVAL).await;
     }
@@ -184,7 +185,7 @@ impl Trial {
 
     async fn add_sidecar(&mut self) {
         self.sidecars.push(self.apps.start("").await);
-        *lock(&self.addrs) = self.sidecars.iter().map(|sidecar| sidecar.addr.clone()).collect();
+        *self.addrs.lock() = self.sidecars.iter().map(|sidecar| sidecar.addr.clone()).collect();
     }
 
     /// Waits until the cluster is healthy, and each region has completed another work call.

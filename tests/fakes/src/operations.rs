@@ -1,10 +1,11 @@
 //! A fake `Operations` service. The test scripts the reply to each call, and the fake records the calls.
 
 use std::any::Any;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use metasrv_proto::admin::operations_server::{Operations, OperationsServer};
 use metasrv_proto::admin::*;
+use parking_lot::Mutex;
 use tonic::{Code, Request, Response, Status};
 
 /// The scripted behavior of [`FakeOperations`] for one call.
@@ -17,8 +18,16 @@ pub enum ScriptedReply {
     Error(Code, String),
     /// Fails as a standby does, redirecting to the leader at this address.
     Redirect(String),
+    /// Rejects the call as a standby that knows no leader.
+    NotLeader,
     /// Never replies.
     Hang,
+}
+
+fn not_leader() -> Status {
+    let mut status = Status::failed_precondition("this replica does not lead");
+    status.metadata_mut().insert("metasrv-not-leader", "true".parse().expect("printable"));
+    status
 }
 
 impl ScriptedReply {
@@ -68,7 +77,7 @@ impl FakeOperations {
     }
 
     fn state<T>(&self, look: impl FnOnce(&mut State) -> T) -> T {
-        look(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        look(&mut self.0.lock())
     }
 
     async fn play<Q: std::fmt::Debug, A: Default + 'static>(
@@ -88,8 +97,9 @@ impl FakeOperations {
             },
             ScriptedReply::Empty => Ok(Response::new(A::default())),
             ScriptedReply::Error(code, message) => Err(Status::new(code, message)),
+            ScriptedReply::NotLeader => Err(not_leader()),
             ScriptedReply::Redirect(addr) => {
-                let mut status = Status::failed_precondition("this replica does not lead");
+                let mut status = not_leader();
                 status.metadata_mut().insert("metasrv-leader", addr.parse().expect("printable"));
                 Err(status)
             }

@@ -4,8 +4,8 @@
 //! Each fake replica has its own runtime, so killing it resets its connections as a process crash would.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use metasrv_proto::meta::heartbeat_server::{Heartbeat, HeartbeatServer};
@@ -13,6 +13,7 @@ use metasrv_proto::meta::{
     AskLeaderRequest, AskLeaderResponse, Error, GrantedRegion, HeartbeatRequest, HeartbeatResponse, Peer,
     RegionLease, ResponseHeader,
 };
+use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
@@ -90,7 +91,7 @@ impl FakeMetasrv {
     }
 
     fn update_leader_reply(&self, change: impl FnOnce(&mut LeaderReply)) {
-        change(&mut self.shared.leader_reply.lock().unwrap_or_else(PoisonError::into_inner));
+        change(&mut self.shared.leader_reply.lock());
     }
 
     /// Sets the leader's address and term that `AskLeader` returns.
@@ -236,7 +237,7 @@ impl Heartbeat for Service {
         self.0.failed_term.store(request.get_ref().failed_term, Ordering::SeqCst);
         self.0.wait_ms.store(request.get_ref().wait_ms, Ordering::SeqCst);
         self.0.leader_queries.fetch_add(1, Ordering::SeqCst);
-        let says = self.0.leader_reply.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let says = self.0.leader_reply.lock().clone();
         tokio::time::sleep(says.delay).await;
         let term = says.leader.as_ref().map_or(0, |(_, term)| *term);
         let (lineage, term_age_ms) = says.lineage;
@@ -304,7 +305,7 @@ pub fn reserved_addr() -> String {
     socket.set_reuseaddr(true).unwrap();
     socket.bind(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
     let addr = socket.local_addr().unwrap().to_string();
-    RESERVED.lock().unwrap_or_else(PoisonError::into_inner).push(socket);
+    RESERVED.lock().push(socket);
     addr
 }
 
@@ -329,7 +330,7 @@ impl CuttableProxy {
                 let Ok(far) = TcpStream::connect(target).await else { continue };
                 let (near_read, near_write) = near.into_split();
                 let (far_read, far_write) = far.into_split();
-                let mut connections = connections.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut connections = connections.lock();
                 connections.spawn(forward(near_read, far_write, Arc::clone(&is_cut)));
                 connections.spawn(forward(far_read, near_write, Arc::clone(&is_cut)));
             }
@@ -339,7 +340,7 @@ impl CuttableProxy {
 
     /// Closes all current connections. New connections are still forwarded.
     pub fn end_connections(&self) {
-        self.forwarding.lock().unwrap_or_else(PoisonError::into_inner).abort_all();
+        self.forwarding.lock().abort_all();
     }
 
     pub fn cut(&self) {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use metasrv_base::clock::SystemClock;
 use metasrv_core::time::Clock as _;
-use metasrv_sim::etcd::served::Served;
+use metasrv_sim::etcd::served::EtcdService;
 use metasrv_store::etcd::election::{EtcdElection, KeepAliveResult, RevokeResult};
 use metasrv_store::etcd::store::EtcdStore;
 use metasrv_store::etcd::watch::EtcdSource;
@@ -32,7 +32,7 @@ const TTL: Duration = Duration::from_secs(2);
 /// One of the two.
 enum Subject {
     Real { etcd: Etcd, _directory: TempDir },
-    Model(Served),
+    Model(EtcdService),
 }
 
 impl Subject {
@@ -41,7 +41,7 @@ impl Subject {
         let directory = machine::disks().unwrap();
         let arguments = space::QUOTA.iter().map(|argument| (*argument).to_owned()).collect();
         let etcd = Etcd::start_at(vec![Place::here()], arguments, directory.path()).await;
-        [Subject::Real { etcd, _directory: directory }, Subject::Model(Served::start().await.unwrap())]
+        [Subject::Real { etcd, _directory: directory }, Subject::Model(EtcdService::start().await.unwrap())]
     }
 
     fn endpoints(&self) -> Vec<String> {

@@ -4,9 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use metasrv_core::handover::NoSuccessorReason;
 use metasrv_core::id::{Fence, Term};
-use metasrv_leader::{NextTerm, Resignation, SuccessionError, resign};
+use metasrv_leader::{NextTerm, Resignation, resign};
 use metasrv_proto::admin::{CandidateRecord, TermRecord, TransferLeadershipRequest};
 use metasrv_store::etcd::election::{EtcdElection, RevokeResult};
 use metasrv_store::etcd::store::EtcdStore;
@@ -148,19 +147,13 @@ struct Candidate {
 }
 
 /// Stands in the queue, as another program would: its key is all that there is of it.
-async fn stand(
-    election: &Arc<EtcdElection>,
-    store: &EtcdStore,
-    name: &str,
-    takes_begun_term: bool,
-) -> Candidate {
+async fn stand(election: &Arc<EtcdElection>, store: &EtcdStore, name: &str) -> Candidate {
     let (lease, _) = election.grant(LONG).await.unwrap();
     let record = CandidateRecord {
         name: name.to_owned(),
         addr: "127.0.0.1:1".to_owned(),
         election_ttl_ms: 5_000,
         region_lease_ms: 5_000,
-        takes_begun_term,
         ..CandidateRecord::default()
     };
     let (campaigner, value) = (Arc::clone(election), record::encode(&record));
@@ -187,41 +180,27 @@ async fn leads(store: &EtcdStore, candidate: &Candidate) -> (TermRecord, i64) {
     }
 }
 
-/// Goal: a successor of a version that does not look for a begun term wins by the queue as ever, and begins its term itself;
-/// one that is given a term keeps its key, its lease and its place. Method: candidates that are nothing but their keys.
+/// Goal: a successor that is given a term keeps its key, its lease and its place. Method: candidates that are nothing but their keys.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_older_successor_wins_by_the_queue_alone() {
+async fn a_successor_keeps_its_key() {
     let directory = machine::disks().unwrap();
     let etcd = Etcd::start(1, directory.path()).await;
     let store = space::store(&etcd);
     let election = Arc::new(EtcdElection::new(&etcd.endpoints()).unwrap());
-    for takes_begun_term in [false, true] {
-        let first = stand(&election, &store, "first", true).await;
-        let second = stand(&election, &store, "second", takes_begun_term).await;
-        let own = leads(&store, &first).await;
-        let next = NextTerm::prepare(&store, &keys(), &first.fence.key).await;
-        assert_eq!(next.is_ok(), takes_begun_term);
-        if let Err(why) = &next {
-            assert_eq!(*why, SuccessionError::NoSuccessor(NoSuccessorReason::Older));
-        }
-        let next = next.ok();
-        let resigned = resign(&store, &keys(), &first.fence, Some(own), next.as_ref()).await;
-        let (done, in_key) = match takes_begun_term {
-            true => (matches!(resigned, Resignation::HandedOver), 2),
-            false => (matches!(resigned, Resignation::Done), 0),
-        };
-        assert!(done, "{resigned:?}");
-        let queue = queue(&store).await;
-        let [(key, says)] = &queue[..] else { panic!("{queue:?}") };
-        assert_eq!((key.create_revision, says.term), (second.fence.create_revision, in_key));
-        // The key still hangs on its lease.
-        for lease in [first.lease, second.lease] {
-            assert_eq!(election.revoke(lease).await, Ok(RevokeResult::Revoked));
-        }
-        assert_eq!(store.list(&keys().election()).await.unwrap().records, []);
-        let forget = vec![Change::Delete { key: keys().term_record(Term(1)) }];
-        store.commit(Txn { compares: vec![], changes: forget }).await.unwrap();
+    let first = stand(&election, &store, "first").await;
+    let second = stand(&election, &store, "second").await;
+    let own = leads(&store, &first).await;
+    let next = NextTerm::prepare(&store, &keys(), &first.fence.key).await.unwrap();
+    let resigned = resign(&store, &keys(), &first.fence, Some(own), Some(&next)).await;
+    assert!(matches!(resigned, Resignation::HandedOver), "{resigned:?}");
+    let queue = queue(&store).await;
+    let [(key, says)] = &queue[..] else { panic!("{queue:?}") };
+    assert_eq!((key.create_revision, says.term), (second.fence.create_revision, 2));
+    // The key is still attached to its lease.
+    for lease in [first.lease, second.lease] {
+        assert_eq!(election.revoke(lease).await, Ok(RevokeResult::Revoked));
     }
+    assert_eq!(store.list(&keys().election()).await.unwrap().records, []);
 }
 
 /// Goal: where nobody knows whether a hand-over was done, it was done whole or not at all, and cannot be done any more once
@@ -232,8 +211,8 @@ async fn a_hand_over_of_unknown_outcome_is_whole_or_nothing() {
     let etcd = Etcd::start(1, directory.path()).await;
     let store = space::store(&etcd);
     let election = Arc::new(EtcdElection::new(&etcd.endpoints()).unwrap());
-    let first = stand(&election, &store, "first", true).await;
-    let second = stand(&election, &store, "second", true).await;
+    let first = stand(&election, &store, "first").await;
+    let second = stand(&election, &store, "second").await;
     let own = leads(&store, &first).await;
     let next = NextTerm::prepare(&store, &keys(), &first.fence.key).await.unwrap();
     etcd.pause_member(0);

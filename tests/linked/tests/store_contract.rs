@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use metasrv_sim::etcd::served::Served;
+use metasrv_sim::etcd::served::EtcdService;
 use metasrv_store::etcd::election::{EtcdElection, RevokeResult};
 use metasrv_store::etcd::store::EtcdStore;
 use metasrv_store::store::embedded::EmbeddedStore;
@@ -128,7 +128,7 @@ async fn etcd_keeps_the_contract() {
 /// Goal: the simulation's etcd is no easier to live with than the real one. Method: every clause, through the same client.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_model_etcd_keeps_the_contract() {
-    let served = Served::start().await.unwrap();
+    let served = EtcdService::start().await.unwrap();
     holds(Arc::new(EtcdStore::new(&served.endpoints()).unwrap())).await;
 }
 

@@ -130,7 +130,7 @@ impl Datanode {
     /// The node with this id, from 1, of many with so many regions each: those that [`super::routes`] gives it.
     pub fn new(id: u64, regions: u64, changing: &Arc<AtomicU32>) -> Datanode {
         let regions = super::routes::of_node(id, regions);
-        let held = OpenRegion { role: HeldAs::Leader, epoch: Epoch(EPOCH) };
+        let held = OpenRegion { role: HeldAs::Writer, epoch: Epoch(EPOCH) };
         Datanode {
             id,
             digest: Digest::from_regions(regions.clone().map(|region| (RegionId(region), held))),
@@ -345,7 +345,7 @@ impl Datanode {
             }));
             let all = self.regions.clone().map(|id| (id, EPOCH)).chain(opened.iter().copied());
             let held = all
-                .map(|(id, epoch)| (RegionId(id), OpenRegion { role: HeldAs::Leader, epoch: Epoch(epoch) }));
+                .map(|(id, epoch)| (RegionId(id), OpenRegion { role: HeldAs::Writer, epoch: Epoch(epoch) }));
             (self.digest, self.reported) = (Digest::from_regions(held), opened.len());
         }
         self.turn += if self.lists { 0 } else { changing };

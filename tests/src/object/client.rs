@@ -1,8 +1,8 @@
 //! A client of one keyspace, and writers that remember what was acknowledged.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -10,6 +10,7 @@ use metasrv_client::{CallError, MetaClient, Route, Router};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{GetRequest, PutRequest};
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -25,10 +26,6 @@ const WRITER_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The pause between two puts of one writer.
 const WRITER_PAUSE: Duration = Duration::from_millis(10);
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Calls the datanodes of one keyspace. Clones share their connections.
 #[derive(Clone)]
@@ -68,7 +65,7 @@ impl Keyspace {
     pub fn datanode(&self, route: &Route) -> KeyValueClient<Channel> {
         let addr = self.addresses.get(&route.node_id).map_or(&*route.node_addr, String::as_str);
         KeyValueClient::new(
-            lock(&self.channels).entry(addr.to_owned()).or_insert_with(|| channel(addr)).clone(),
+            self.channels.lock().entry(addr.to_owned()).or_insert_with(|| channel(addr)).clone(),
         )
     }
 
@@ -157,7 +154,7 @@ impl Writers {
                     let began = now();
                     let key = format!("{prefix}-{}", began.as_nanos());
                     if keyspace.put_within(&key, key.as_bytes(), WRITER_TIMEOUT).await.is_ok() {
-                        let mut log = lock(&log);
+                        let mut log = log.lock();
                         let (_, previous) = std::mem::replace(&mut log.last[writer], (began, now()));
                         log.longest_gap = log.longest_gap.max(now().since(previous));
                         log.acknowledged.push(key);
@@ -177,7 +174,7 @@ impl Writers {
     pub async fn progress(&self) -> Result<Duration, String> {
         let since = now();
         reach("every writer makes progress", async || {
-            let mut log = lock(&self.log);
+            let mut log = self.log.lock();
             match log.last.iter().filter(|(began, _)| *began < since).count() {
                 0 => Ok(std::mem::take(&mut log.longest_gap)),
                 stuck => Err(format!("{stuck} do not")),
@@ -193,7 +190,7 @@ impl Writers {
     pub async fn finish(mut self) -> Result<(usize, Vec<String>), String> {
         self.is_stopping.store(true, Relaxed);
         while self.tasks.join_next().await.is_some() {}
-        let keys = std::mem::take(&mut lock(&self.log).acknowledged);
+        let keys = std::mem::take(&mut self.log.lock().acknowledged);
         let check = async |key: &String| {
             self.keyspace
                 .get(key)

@@ -1,14 +1,15 @@
 //! Writers that overwrite and delete a fixed set of keys, and the check of what each key may hold afterwards.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use metasrv_client::Route;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{DeleteRequest, PutRequest};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::task::JoinSet;
 use tonic::Code;
 
@@ -76,7 +77,7 @@ impl Ledger {
     }
 
     fn writes(&self) -> MutexGuard<'_, BTreeMap<String, Vec<Write>>> {
-        self.writes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.writes.lock()
     }
 
     fn keys(&self) -> Vec<String> {

@@ -5,7 +5,7 @@
 //! changes hands here, so each of them should have a writer all the time.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -81,7 +81,7 @@ impl Load {
     /// Begins, and returns when every region is written to. The cluster's own datanodes have ids behind [`PROCESSES`].
     pub async fn start(cluster: &Cluster, nodes: u64) -> Load {
         let count = usize::try_from(nodes).expect("a few nodes");
-        let ledger: SharedLedger = Arc::new(Mutex::new(Ledger::new(count, LEADERSHIP)));
+        let ledger: SharedLedger = Arc::new(Ledger::new(count, LEADERSHIP).into());
         let nodes = Nodes::start(nodes, &cluster.addrs(), Arc::clone(&ledger), &Place::here())
             .await
             .expect("addresses");

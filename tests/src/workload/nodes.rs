@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::fd::AsFd as _;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -18,6 +18,7 @@ use datanode::{
 };
 use metasrv_client::{MetaClient, MetaClientConfig};
 use metasrv_proto::meta::Role;
+use parking_lot::{Mutex, MutexGuard};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
@@ -39,7 +40,7 @@ pub type SharedLedger = Arc<Mutex<Ledger>>;
 
 /// The ledger, for as long as a look takes.
 pub fn look(ledger: &SharedLedger) -> MutexGuard<'_, Ledger> {
-    ledger.lock().unwrap_or_else(PoisonError::into_inner)
+    ledger.lock()
 }
 
 /// The datanodes, with ids from 1. They stop when this is dropped.
@@ -171,12 +172,16 @@ struct Regions {
 
 impl Regions {
     fn open(&self) -> MutexGuard<'_, BTreeMap<RegionId, Epoch>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 }
 
 #[async_trait]
 impl RegionServer for Regions {
+    async fn open_for_writing(&self, request: &datanode::OpenRequest) -> Result<(), RegionError> {
+        RegionServer::open(self, request.region, OpenOptions::new(request.epoch)).await
+    }
+
     async fn open(
         &self,
         region: RegionId,
@@ -195,7 +200,7 @@ impl RegionServer for Regions {
 
     async fn set_role(&self, region: RegionId, _: Epoch, role: RegionRole) {
         // It begins as a follower and is told of changes only: this is the end of a right that it had.
-        if role == RegionRole::Follower {
+        if role == RegionRole::ReadOnly {
             look(&self.ledger).turned_read_only(region.0);
         }
     }

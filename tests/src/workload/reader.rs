@@ -6,11 +6,12 @@
 //! looks at.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_proto::admin::GetRequest;
 use metasrv_proto::admin::key_value_client::KeyValueClient;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
@@ -29,7 +30,7 @@ struct Seen {
 type SharedSeen = Arc<Mutex<Seen>>;
 
 fn look(seen: &SharedSeen) -> MutexGuard<'_, Seen> {
-    seen.lock().unwrap_or_else(PoisonError::into_inner)
+    seen.lock()
 }
 
 /// What all reads of a round come to.

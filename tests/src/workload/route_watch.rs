@@ -11,7 +11,7 @@
 //! that knows better says so with [`RouteWatch::committed`].
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_client::{MetaClient, MetaClientConfig, Route, RouteCache, RouteChange, RouteChanges};
@@ -23,6 +23,7 @@ use metasrv_store::schema::keys::Keys;
 use metasrv_store::schema::record;
 use metasrv_store::store::reflector::Event;
 use metasrv_store::store::reflector::ReflectorSource as _;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -81,7 +82,7 @@ struct Ledger {
 type Shared = Arc<Mutex<Ledger>>;
 
 fn look(ledger: &Shared) -> MutexGuard<'_, Ledger> {
-    ledger.lock().unwrap_or_else(PoisonError::into_inner)
+    ledger.lock()
 }
 
 impl RouteWatch {

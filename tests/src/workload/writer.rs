@@ -5,11 +5,12 @@
 //! whichever node leads then; see `keys.rs` for what may be found of it. A change of the route ends what is under way.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{PutRequest, ScanRequest};
+use parking_lot::{Mutex, MutexGuard};
 use rand::RngExt as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -88,7 +89,7 @@ pub type SharedReport = Arc<Mutex<Report>>;
 pub type Nodes = Arc<BTreeMap<u64, Channel>>;
 
 pub(super) fn look(report: &SharedReport) -> MutexGuard<'_, Report> {
-    report.lock().unwrap_or_else(PoisonError::into_inner)
+    report.lock()
 }
 
 /// The writers. They stop when this is dropped.

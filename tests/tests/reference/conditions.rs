@@ -71,9 +71,7 @@ fn background(kind: Kind) -> &'static str {
         Kind::CrashLoop => "[Health and rollouts](sidecar.md#health-and-rollouts)",
         Kind::DuplicateNodeId | Kind::StartFailed => "[Maintenance](../operate/maintenance.md)",
         Kind::DuplicateReplicaName | Kind::UnreachableAddress => "[Configuration](configuration.md)",
-        Kind::ReplicaTooOld | Kind::LeaseBoundDatanodes => {
-            "[Fencing mode](../design/failover.md#fencing-mode)"
-        }
+        Kind::LeaseBoundDatanodes => "[Fencing mode](../design/failover.md#fencing-mode)",
         Kind::StorageNotNamed => "[Name the storage](../build/custom-datanode.md#name-the-storage)",
         Kind::StorageMissing | Kind::OpeningsFail | Kind::NoSuccessor => "[Failover](../design/failover.md)",
         Kind::StorageCopied => "[Copies of a disk](../operate/maintenance.md#resolve-a-copied-disk)",
@@ -99,7 +97,7 @@ fn background(kind: Kind) -> &'static str {
             "[Impaired datanodes](../design/failover.md#impaired-datanodes)"
         }
         Kind::FleetUneven | Kind::BalanceBlocked => "[Balancing](../operate/load.md#balancing)",
-        Kind::FollowersMissing | Kind::FollowersUnsupported => "[Followers](../operate/followers.md)",
+        Kind::FollowersMissing => "[Followers](../operate/followers.md)",
         Kind::ShardingFails => "[Sharding](../operate/load.md#sharding-by-load)",
     }
 }

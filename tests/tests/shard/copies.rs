@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use datanode::shard::{Claim, Error, KeyRange, Serials as _, Store as _};
-use datanode::{Epoch, Recovery as _, RegionId, Served, StorageCheck as _};
+use datanode::{DurableState, Epoch, Recovery as _, RegionId, StorageCheck as _};
 use datanode_postgres::Postgres;
 use metasrv_tests::binaries::Programs;
 use metasrv_tests::cluster::Cluster;
@@ -198,7 +198,7 @@ async fn the_released_schema_keeps_its_id_its_serials_and_its_writers() {
     let commit = "SELECT metasrv.end_write(true, 1, 6, NULL, NULL, NULL); COMMIT";
     old_node.batch_execute(&format!("{commit}; {begin}; COMMIT")).await.unwrap();
     assert_eq!((store.id().as_str(), &store.origin().unwrap().copy_of), ("postgres-released", &None));
-    assert_eq!(store.stored_state(region).await, Ok(Served::new(Epoch(3), 6)));
+    assert_eq!(store.stored_state(region).await, Ok(DurableState::new(Epoch(3), 6)));
     assert_eq!(store.stored_region(region).await.unwrap().unwrap().ranges[0].1.keyspace_id, 9);
 
     // After a rollback of etcd, another process can get the same epoch.
@@ -208,9 +208,9 @@ async fn the_released_schema_keeps_its_id_its_serials_and_its_writers() {
     );
 
     // The database can fail over between the comparison of an open and its new serial.
-    let (claim, served) = (Claim::new(7, region, Epoch(4), 2), [(region, Served::new(Epoch(3), 7))]);
+    let (claim, served) = (Claim::new(7, region, Epoch(4), 2), [(region, DurableState::new(Epoch(3), 7))]);
     store.raise(claim).await.unwrap();
     let renewed = store.renew_serial_above(&served, claim, "accounts", &KeyRange::default(), 1).await;
     assert!(matches!(renewed, Err(Error::Retry(_))), "{renewed:?}");
-    assert_eq!(store.stored_state(region).await, Ok(Served::new(Epoch(3), 6)));
+    assert_eq!(store.stored_state(region).await, Ok(DurableState::new(Epoch(3), 6)));
 }

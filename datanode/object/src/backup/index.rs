@@ -111,15 +111,14 @@ impl Index {
             Error::Invalid(format!("the index {path} is damaged. Choose an older backup with --backup NAME"))
         };
         let text = read_text(bucket, &path).await?.ok_or_else(damaged)?;
-        let text = text.trim_start_matches('\u{feff}');
-        let Header { format } = serde_json::from_str(text).map_err(|_| damaged())?;
+        let Header { format } = serde_json::from_str(&text).map_err(|_| damaged())?;
         if format != FORMAT {
             return Err(Error::Invalid(format!(
                 "backup {name} has format {format}, and this datanode reads format {FORMAT}. Upgrade the datanode"
             )));
         }
         let Envelope::<Index> { checksum, mut index, audited, .. } =
-            serde_json::from_str(text).map_err(|_| damaged())?;
+            serde_json::from_str(&text).map_err(|_| damaged())?;
         if crc32fast::hash(&serialize(&index)?) != checksum {
             return Err(damaged());
         }

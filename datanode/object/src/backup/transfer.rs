@@ -1,19 +1,18 @@
 //! Copies objects to a backup, and verifies each copy.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 
 use bytes::Bytes;
 use datanode::RegionId;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::{GetOptions, ObjectStore as _, ObjectStoreExt as _};
+use parking_lot::Mutex;
 
 use super::cut::Wanted;
 use super::index::{self, DATA, Entry, Index};
 use super::{BackupOptions, BackupProgress, list};
 use crate::bucket::Bucket;
 use crate::error::Error;
-use crate::mutex::lock;
 use crate::{check, names};
 
 /// Attempts of one request, about 1.4 s apart.
@@ -65,7 +64,7 @@ pub(super) async fn read(bucket: &Bucket, path: &str) -> Result<Option<Bytes>, E
 }
 
 pub(super) async fn read_text(bucket: &Bucket, path: &str) -> Result<Option<String>, Error> {
-    Ok(read(bucket, path).await?.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
+    Ok(read(bucket, path).await?.map(|bytes| encoding_rs::UTF_8.decode(&bytes).0.into_owned()))
 }
 
 pub(super) async fn write(bucket: &Bucket, path: &str, bytes: Bytes) -> Result<(), Error> {
@@ -84,18 +83,18 @@ impl<'a> Meter<'a> {
     }
 
     pub fn expect(&self, objects: usize) {
-        lock(&self.progress).total_objects += objects as u64;
+        self.progress.lock().total_objects += objects as u64;
     }
 
     pub fn count(&self, copied_bytes: u64) {
-        let mut progress = lock(&self.progress);
+        let mut progress = self.progress.lock();
         (progress.objects, progress.copied_bytes) =
             (progress.objects + 1, progress.copied_bytes + copied_bytes);
         self.options.progress.iter().for_each(|report| report(*progress));
     }
 
     pub fn copied_bytes(&self) -> u64 {
-        lock(&self.progress).copied_bytes
+        self.progress.lock().copied_bytes
     }
 }
 

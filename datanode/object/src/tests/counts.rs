@@ -117,13 +117,13 @@ async fn an_open_after_a_close_and_reads() {
         costs(&b, "cached strict read", (1, 1), strict_read()).await;
 
         b.put(1, 2, "last", "w").await;
-        c.regions.open(RegionId(1), datanode::OpenOptions::candidate(Epoch(2))).await.unwrap();
+        c.regions.open(RegionId(1), datanode::OpenOptions::new(Epoch(2))).await.unwrap();
         b.regions.flush(RegionId(1)).await.unwrap();
         costs(&c, "upgrade of a candidate", (12, 20), c.open(1, 3, "", "")).await;
 
         c.put(1, 3, "last", "x").await;
         c.regions.flush(RegionId(1)).await.unwrap();
-        b.regions.open(RegionId(1), datanode::OpenOptions::candidate(Epoch(3))).await.unwrap();
+        b.regions.open(RegionId(1), datanode::OpenOptions::new(Epoch(3))).await.unwrap();
         sleep(Duration::from_secs(60)).await;
         b.regions.read_up_to(RegionId(1), None).await.unwrap();
         costs(&b, "migration to a follower", (12, 20), b.open(1, 4, "", "")).await;

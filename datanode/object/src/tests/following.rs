@@ -12,7 +12,7 @@ const KEYS: usize = 600;
 
 impl Process {
     async fn start_following(&self, region: u64, epoch: u64) {
-        self.regions.open(RegionId(region), OpenOptions::candidate(Epoch(epoch))).await.unwrap();
+        self.regions.open(RegionId(region), OpenOptions::new(Epoch(epoch))).await.unwrap();
         self.follow(region, epoch).await;
     }
 
@@ -141,7 +141,7 @@ async fn followers_share_half_of_the_cache_and_a_closed_one_frees_its_share() {
     let (writer, follower) = writer_and_follower(&world).await;
     writer.open(2, 1, "", "").await;
     writer.load(2, 1).await;
-    follower.regions.open(RegionId(2), OpenOptions::candidate(Epoch(1))).await.unwrap();
+    follower.regions.open(RegionId(2), OpenOptions::new(Epoch(1))).await.unwrap();
     assert_eq!(table_requests(&follower.follow(2, 1).await), 2);
     assert_eq!(table_requests(&follower.follow(1, 1).await), 0);
     follower.regions.close(RegionId(2)).await.unwrap();
@@ -195,7 +195,7 @@ async fn an_outage_keeps_the_copy_and_a_hung_follow_does_not_delay_a_promotion()
     let began = Instant::now();
     follower.open(1, 2, "", "").await;
     assert!(began.elapsed() < Duration::from_millis(100));
-    assert!(follower.regions.open(REGION, OpenOptions::candidate(Epoch(1))).await.is_err());
+    assert!(follower.regions.open(REGION, OpenOptions::new(Epoch(1))).await.is_err());
     follower.put(1, 2, "k", "v").await;
 }
 

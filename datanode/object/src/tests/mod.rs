@@ -177,7 +177,7 @@ impl Process {
     }
 
     async fn grant(&self, region: u64, epoch: u64) {
-        self.regions.set_role(RegionId(region), Epoch(epoch), RegionRole::Leader).await;
+        self.regions.set_role(RegionId(region), Epoch(epoch), RegionRole::Writer).await;
     }
 
     async fn write(&self, region: u64, epoch: u64, changes: Vec<Change>) -> Result<(), Error> {

@@ -1,14 +1,14 @@
 //! A bucket that was replaced by an older copy, and copies in other places.
 
-use datanode::{Progress as _, Recovery as _, Served};
+use datanode::{DurableState, Progress as _, Recovery as _};
 
 use super::*;
 
-fn served(process: &Process, region: u64) -> Option<Served> {
+fn served(process: &Process, region: u64) -> Option<DurableState> {
     process.regions.served().into_iter().find(|(id, _)| id.0 == region).map(|(_, served)| served)
 }
 
-fn request_from(region: u64, epoch: u64, keys: KeyRange, served: Option<Served>) -> OpenRequest {
+fn request_from(region: u64, epoch: u64, keys: KeyRange, served: Option<DurableState>) -> OpenRequest {
     let mut request = request(region, epoch, keys);
     request.served = served;
     request
@@ -67,7 +67,7 @@ async fn a_target_that_has_read_the_head_early_is_not_behind() {
     let (a, b) = (world.process().await, world.process().await);
     a.open(1, 1, "", "").await;
     for (writer, target, epoch) in [(&a, &b, 1), (&b, &a, 2)] {
-        target.regions.open(RegionId(1), datanode::OpenOptions::candidate(Epoch(epoch))).await.unwrap();
+        target.regions.open(RegionId(1), datanode::OpenOptions::new(Epoch(epoch))).await.unwrap();
         writer.put_letters(1, epoch, "1").await;
         target.try_open(&request_from(1, epoch + 1, range("", ""), served(writer, 1))).await.unwrap();
         assert_eq!(target.content(1).await.len(), 26);

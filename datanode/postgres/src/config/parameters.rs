@@ -115,7 +115,7 @@ impl Parameter {
 
 /// Splits `USER:PASSWORD@HOST:PORT,HOST:PORT/DATABASE?KEY=VALUE&KEY=VALUE`. Every part is optional.
 fn split_url(url: &str) -> Option<Vec<(String, String)>> {
-    // libpq ends the search for credentials at a slash. Earlier versions of this crate allowed one in the password.
+    // libpq ends the search for credentials at a slash. Generated passwords often contain one, so it is allowed there.
     let is_credentials = |before: &str| match before.split_once('/') {
         Some((first, _)) => first.contains(':') && !before.contains('?'),
         None => true,

@@ -2,7 +2,7 @@
 
 /// Returns the password of the first line `HOST:PORT:DATABASE:USER:PASSWORD` that matches `wanted`. A `*` matches anything.
 pub(super) fn find(text: &str, wanted: [&str; 4]) -> Option<String> {
-    let lines = text.trim_start_matches('\u{feff}').split(['\n', '\r']).filter(|line| !line.starts_with('#'));
+    let lines = text.split(['\n', '\r']).filter(|line| !line.starts_with('#'));
     lines.map(split_fields).find_map(|mut fields| {
         let is_match = fields.len() > 4
             && fields.iter().zip(wanted).all(|(field, value)| field == "*" || field == value);
@@ -30,7 +30,7 @@ mod tests {
 
     #[test]
     fn the_first_matching_line_wins() {
-        let text = "\u{feff}db:5432:bank:app:a\\:b\\\\c\r\n#*:*:*:*:comment\r\n\r\nshort:line\n\\:\\:1:*:*:app:v6\n*:*:*:app:any";
+        let text = "db:5432:bank:app:a\\:b\\\\c\r\n#*:*:*:*:comment\r\n\r\nshort:line\n\\:\\:1:*:*:app:v6\n*:*:*:app:any";
         let find = |host, user| find(text, [host, "5432", "bank", user]);
         assert_eq!(
             [find("db", "app"), find("::1", "app"), find("x", "app")].map(Option::unwrap),

@@ -188,7 +188,7 @@ fn parse_page(rows: &[SimpleQueryRow]) -> Result<LogPage> {
         let position = parse_position(row, 0)?;
         let previous =
             LogPosition::new(position.index.saturating_sub(1), column::<i64>(row, 2)?.cast_unsigned());
-        Ok(LogEntry::new(previous, position, from_hex(&column::<String>(row, 3)?)))
+        Ok(LogEntry::new(previous, position, from_hex(&column::<String>(row, 3)?)?))
     });
     let log = head.get(1).map(|_| parse_head(head)).transpose()?;
     let mut page = LogPage::new(Epoch(column(head, 0)?), log, entries.collect::<Result<_>>()?);
@@ -200,8 +200,8 @@ fn parse_head(row: &SimpleQueryRow) -> Result<LogHead> {
     let range = KeyRange {
         keyspace_id: column::<i64>(row, 1)?.cast_unsigned(),
         hashed: column::<char>(row, 2)? == 't',
-        start: from_hex(&column::<String>(row, 3)?),
-        end: from_hex(&column::<String>(row, 4)?),
+        start: from_hex(&column::<String>(row, 3)?)?,
+        end: from_hex(&column::<String>(row, 4)?)?,
     };
     let end = (column::<char>(row, 5)? == 't').then_some(parse_position(row, 6)?);
     let inherited = match row.get(8) {

@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use datanode::shard::{Claim, Error, KeyRange, Result, Serial, Serials};
-use datanode::{Epoch, RegionId, Served};
+use datanode::{DurableState, Epoch, RegionId};
 use tokio_postgres::SimpleQueryRow;
 
 use super::{Postgres, claim_arguments, claimable};
@@ -23,14 +23,14 @@ impl Serials<Tx> for Postgres {
 
     async fn renew_serial_above(
         &self,
-        required: &[(RegionId, Served)],
+        required: &[(RegionId, DurableState)],
         claim: Claim,
         keyspace: &str,
         range: &KeyRange,
         number: u64,
     ) -> Result<Serial> {
-        let require = |(region, served): &(RegionId, Served)| {
-            let (region, Served { epoch, position, .. }) = (region.0.cast_signed(), served);
+        let require = |(region, served): &(RegionId, DurableState)| {
+            let (region, DurableState { epoch, position, .. }) = (region.0.cast_signed(), served);
             format!("SELECT metasrv.require_serial({region}, {epoch}, {position}); ")
         };
         let checks: String = required.iter().map(require).collect();
@@ -66,14 +66,14 @@ impl Serials<Tx> for Postgres {
         Ok((owner.epoch, if is_claim { owner.serial } else { Serial::NONE }))
     }
 
-    async fn stored_state(&self, region: RegionId) -> Result<Served> {
+    async fn stored_state(&self, region: RegionId) -> Result<DurableState> {
         let sql = format!(
             "SELECT epoch, number FROM (SELECT WHERE metasrv.require_primary()) primary_server
              LEFT JOIN metasrv.serials ON region = {}",
             region.0.cast_signed()
         );
         let rows = self.0.monitor.run(&sql).await?;
-        rows.first().map_or(Ok(Served::default()), |row| parse_state(row, 0))
+        rows.first().map_or(Ok(DurableState::default()), |row| parse_state(row, 0))
     }
 
     fn adopts_rewinds(&self) -> bool {
@@ -82,9 +82,9 @@ impl Serials<Tx> for Postgres {
 }
 
 /// Parses an epoch, and the serial in the next column. Both are NULL for a region without a serial.
-pub(super) fn parse_state(row: &SimpleQueryRow, first_column: usize) -> Result<Served> {
+pub(super) fn parse_state(row: &SimpleQueryRow, first_column: usize) -> Result<DurableState> {
     match row.get(first_column) {
-        Some(_) => Ok(Served::new(Epoch(column(row, first_column)?), column(row, first_column + 1)?)),
-        None => Ok(Served::default()),
+        Some(_) => Ok(DurableState::new(Epoch(column(row, first_column)?), column(row, first_column + 1)?)),
+        None => Ok(DurableState::default()),
     }
 }

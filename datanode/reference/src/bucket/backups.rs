@@ -1,11 +1,12 @@
 //! `datanode storage backup` and `datanode storage restore`.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
 use datanode::RegionId;
 use datanode_object::{BackupOptions, BackupProgress, BackupReport, Location, Routes};
+use parking_lot::Mutex;
 use rustix::fs::Mode;
 use tokio::time::Instant;
 
@@ -198,7 +199,7 @@ fn options_with_progress() -> BackupOptions {
     let mut options = BackupOptions::default();
     options.progress =
         Some(Arc::new(move |BackupProgress { objects, total_objects, copied_bytes, .. }| {
-            let mut printed = printed.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut printed = printed.lock();
             if objects == total_objects || printed.elapsed() >= PROGRESS_INTERVAL {
                 *printed = Instant::now();
                 eprintln!("{objects} of {total_objects} objects, {} copied", mib(copied_bytes));

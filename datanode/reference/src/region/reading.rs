@@ -86,7 +86,7 @@ impl RegionStore {
         self.read_batch(log, &[]).map_err(storage_error)
     }
 
-    /// Reads the new puts of all segments while another node leads the region. Applies them only if no newer
+    /// Reads the new puts of all segments while another node owns the region. Applies them only if no newer
     /// epoch has been claimed, because that claimant may not count them. Returns whether they were applied.
     pub(super) fn read_confirmed(&self, log: &mut LogState) -> Result<bool, KeyValueError> {
         let mut read = || {

@@ -9,8 +9,8 @@
 use std::io::Result as IoResult;
 use std::path::Path;
 
-use datanode::{Epoch, KeyRange, OpenRequest, RegionId, RegionPart, Served};
-use metasrv_core::guard::{self, Rule};
+use datanode::{DurableState, Epoch, KeyRange, OpenRequest, RegionId, RegionPart};
+use metasrv_core::guard::Rule;
 
 use super::{LogState, PendingFrame, RegionStore, state_of};
 use crate::content::Pairs;
@@ -133,12 +133,16 @@ impl RegionStore {
     }
 
     /// Fences this region's writers below the part's epoch, and returns its pairs in the part's range.
-    fn fence_and_read_part(&self, part: &RegionPart, served: Option<Served>) -> Result<Pairs, KeyValueError> {
+    fn fence_and_read_part(
+        &self,
+        part: &RegionPart,
+        served: Option<DurableState>,
+    ) -> Result<Pairs, KeyValueError> {
         if self.newest_epoch()? == Epoch(0) {
-            self.check_served(served, Served::default())?;
+            self.check_served(served, DurableState::default())?;
             return Err(self.missing_error("the storage has no files of the region"));
         }
-        match self.lead_from(part.epoch, served) {
+        match self.open_as_writer(part.epoch, served) {
             Ok(()) => {}
             // Another process has claimed this epoch or a higher one, so older writers are fenced already.
             Err(KeyValueError::Fenced { .. }) if self.refresh()?.1 => {
@@ -148,7 +152,7 @@ impl RegionStore {
             // The newer claim has no seal, and its claimant may be dead. The sealed segments have every
             // acknowledged put. They may also end with puts of unknown outcome that the claimant will not
             // count, so read into a copy that clients cannot see.
-            Err(KeyValueError::Fenced { .. }) if guard::enabled(Rule::TakerFencesEndedRegion) => {
+            Err(KeyValueError::Fenced { .. }) if Rule::TakerFencesEndedRegion.is_enabled() => {
                 let (copy, mut log) = (self.detached(), LogState::default());
                 let batch = copy.read_to_end(&log, Epoch(u64::MAX))?;
                 self.check_served(served, state_of(&batch.read, batch.position))?;
@@ -165,7 +169,7 @@ impl RegionStore {
     /// use is only claimed, because a seal would accept the loss of its other keys too.
     fn read_surviving_part(&self, part: &RegionPart, has_ended: bool) -> Result<Pairs, KeyValueError> {
         let fenced = if has_ended {
-            self.lead_accepting_loss(part.epoch)
+            self.open_accepting_loss(part.epoch)
         } else if self.newest_epoch()? < part.epoch {
             self.claim(part.epoch)
         } else {
@@ -180,7 +184,7 @@ impl RegionStore {
     }
 
     /// Prepares an open with an accepted loss, for a take-over by an older version that recorded no ranges.
-    /// If the region has had a leader since and its files are damaged, the take-over had probably completed,
+    /// If the region has had a writer since and its files are damaged, the take-over had probably completed,
     /// so this records it as complete. Call this before the store becomes the writer.
     ///
     /// # Errors

@@ -42,14 +42,20 @@ async fn a_region_is_opened_closed_and_opened_again_also_while_its_file_is_in_us
     let place = tempfile::tempdir().unwrap();
     let regions = regions(place.path(), 1);
     let region = RegionId(1);
-    regions.open(region, OpenOptions::leader(Epoch(1))).await.unwrap();
-    regions.open(region, OpenOptions::leader(Epoch(2))).await.expect("a higher epoch of an open region");
-    assert!(regions.open(region, OpenOptions::leader(Epoch(1))).await.is_err(), "a lower one");
+    regions.open_for_writing(&OpenRequest::new(region, Epoch(1))).await.unwrap();
+    regions
+        .open_for_writing(&OpenRequest::new(region, Epoch(2)))
+        .await
+        .expect("a higher epoch of an open region");
+    assert!(regions.open_for_writing(&OpenRequest::new(region, Epoch(1))).await.is_err(), "a lower one");
     let in_use = regions.region(region).unwrap();
     regions.close(region).await.unwrap();
     regions.close(region).await.expect("closing twice is a success");
     assert!(regions.read(region, |_| ()).is_err());
-    regions.open(region, OpenOptions::leader(Epoch(3))).await.expect("a request still holds the file");
+    regions
+        .open_for_writing(&OpenRequest::new(region, Epoch(3)))
+        .await
+        .expect("a request still holds the file");
     drop(in_use);
     assert_eq!(regions.read(region, |store| store.get(b"k")).unwrap(), None);
     assert_eq!(regions.stats().len(), 1);
@@ -96,7 +102,8 @@ fn abandoned_storage_checks_hold_one_thread() {
         for _ in 0..5 {
             assert!(tokio::time::timeout(short, regions.check_storage()).await.is_err());
         }
-        let open = regions.open(RegionId(1), OpenOptions::leader(Epoch(1)));
+        let request = OpenRequest::new(RegionId(1), Epoch(1));
+        let open = regions.open_for_writing(&request);
         let opened = tokio::time::timeout(long, open).await;
         drop(release);
         (opened, tokio::time::timeout(long, regions.check_storage()).await)
@@ -139,12 +146,12 @@ async fn a_region_moves_from_one_node_to_another() {
     let place = tempfile::tempdir().unwrap();
     let (from, to) = (regions(place.path(), 1), regions(place.path(), 2));
     let region = RegionId(1);
-    from.open(region, OpenOptions::leader(Epoch(5))).await.unwrap();
-    to.open(region, OpenOptions::candidate(Epoch(5))).await.unwrap();
+    from.open_for_writing(&OpenRequest::new(region, Epoch(5))).await.unwrap();
+    to.open(region, OpenOptions::new(Epoch(5))).await.unwrap();
     let position = from.end_writes(region, Epoch(5)).await.unwrap();
     assert_eq!(to.read_up_to(region, position).await.unwrap(), position);
-    to.upgrade(region, Epoch(6)).await.unwrap();
-    let refused = from.open(region, OpenOptions::leader(Epoch(5))).await.unwrap_err();
+    to.open_for_writing(&OpenRequest::new(region, Epoch(6))).await.unwrap();
+    let refused = from.open_for_writing(&OpenRequest::new(region, Epoch(5))).await.unwrap_err();
     assert_eq!(refused.storage_epoch, Some(Epoch(6)), "{refused}");
     assert_eq!(from.newest_epoch(region).await.unwrap(), Epoch(6));
     assert_eq!(from.newest_epoch(RegionId(2)).await.unwrap(), Epoch(0));

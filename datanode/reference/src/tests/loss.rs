@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use datanode::{DataDirectory, Epoch, OpenOptions, RegionId, RegionServer as _};
+use datanode::{DataDirectory, Epoch, OpenRequest, RegionId, RegionServer as _};
 
 use crate::error::KeyValueError;
 use crate::inspect::{InspectOptions, inspect};
@@ -70,7 +70,7 @@ fn a_region_whose_files_are_missing_does_not_begin_anew() {
         assert!(files() <= before + 1, "{number}: at most a claim was made");
         assert!(inspect(&InspectOptions::new(place.path()), &mut Vec::new()).is_err(), "{number}");
         let store = store(place.path());
-        store.lead_accepting_loss(Epoch(5)).unwrap();
+        store.open_accepting_loss(Epoch(5)).unwrap();
         assert_eq!(keys(&store), *left, "{number}");
         store.put_without_right(b"new", b"v").unwrap();
         assert!(files() >= before, "{number}: nothing that was there is deleted");
@@ -80,7 +80,7 @@ fn a_region_whose_files_are_missing_does_not_begin_anew() {
     }
     let whole = led();
     let store = store(whole.path());
-    store.lead_accepting_loss(Epoch(4)).unwrap();
+    store.open_accepting_loss(Epoch(4)).unwrap();
     assert_eq!(keys(&store), ["k1", "k2", "k3"]);
 }
 
@@ -123,20 +123,17 @@ async fn a_storage_that_was_exchanged_is_not_used() {
         Regions::new(storage, Owner { node: 1, directory: 1 }, Box::new(|| 0), None, false)
     };
     let running = regions();
-    running.open(REGION, OpenOptions::leader(Epoch(1))).await.unwrap();
+    running.open_for_writing(&OpenRequest::new(REGION, Epoch(1))).await.unwrap();
     running.close(REGION).await.unwrap();
     fs::remove_dir_all(shared.join("7")).unwrap();
-    let missing = running.open(REGION, OpenOptions::leader(Epoch(2))).await.unwrap_err();
+    let missing = running.open_for_writing(&OpenRequest::new(REGION, Epoch(2))).await.unwrap_err();
     assert!(missing.message.contains("files of region 7 are missing"), "{missing}");
-    running.accept_loss(REGION, Epoch(3)).await.unwrap();
-    assert!(
-        running.open(REGION, OpenOptions::leader(Epoch(2))).await.is_err(),
-        "it holds for its epoch alone"
-    );
-    running.open(REGION, OpenOptions::leader(Epoch(3))).await.unwrap();
+    let mut accepted = OpenRequest::new(REGION, Epoch(3));
+    accepted.loss_accepted = true;
+    running.open_for_writing(&accepted).await.unwrap();
     fs::remove_dir_all(&shared).unwrap();
     fs::create_dir(&shared).unwrap();
-    let other = running.open(RegionId(8), OpenOptions::leader(Epoch(1))).await.unwrap_err();
+    let other = running.open_for_writing(&OpenRequest::new(RegionId(8), Epoch(1))).await.unwrap_err();
     assert!(other.message.contains("now holds no storage"), "{other}");
     assert_eq!(fs::read_dir(&shared).unwrap().count(), 0, "nothing was made there");
     assert_ne!(regions().storage(), running.storage());

@@ -1,7 +1,7 @@
 //! The part of the contract test that checks a store's [`Serials`].
 
 use metasrv_core::id::{Epoch, RegionId};
-use metasrv_core::served::Served;
+use metasrv_core::served::DurableState;
 
 use super::change_log::{Checked, expect};
 use crate::fencing::server::INSTALLATION;
@@ -26,7 +26,7 @@ pub(super) async fn test<St: Store>(store: &St, serials: &dyn Serials<St::Tx>) -
     let stored = async || serials.stored_state(RegionId(region)).await;
 
     let first = claim(region, 1);
-    expect("an unknown region has no state", stored().await?, Served::default())?;
+    expect("an unknown region has no state", stored().await?, DurableState::default())?;
     expect("a new claim has no serial", renew(first, &whole, 5).await?, Serial::NONE)?;
     let tx = begin(first, 6).await?;
     expect("a transaction finds the renewed serial", serials.serial_at_begin(&tx), at(5))?;
@@ -38,7 +38,7 @@ pub(super) async fn test<St: Store>(store: &St, serials: &dyn Serials<St::Tx>) -
 
     let second = claim(region, 2);
     store.raise(second).await?;
-    expect("a raise keeps the stored state", stored().await?, Served::new(Epoch(1), 6))?;
+    expect("a raise keeps the stored state", stored().await?, DurableState::new(Epoch(1), 6))?;
     expect("a serial belongs to one claim", renew(second, &whole, 1).await?, Serial::NONE)?;
     expect("a replaced claim has no serial", serials.newest_serial(first).await?, (Epoch(2), Serial::NONE))?;
 
@@ -48,7 +48,7 @@ pub(super) async fn test<St: Store>(store: &St, serials: &dyn Serials<St::Tx>) -
     renew(claim(region + 1, 1), &KeyRange { start: b"m".to_vec(), ..KeyRange::default() }, 1).await?;
     expect("a displaced claim cannot commit", store.commit(running).await.is_ok(), false)?;
     expect("a displaced claim has no serial", serials.newest_serial(second).await?.1, Serial::NONE)?;
-    expect("a displaced claim keeps its state", stored().await?, Served::new(Epoch(2), 1))?;
+    expect("a displaced claim keeps its state", stored().await?, DurableState::new(Epoch(2), 1))?;
     expect(
         "a displaced claim stays so",
         matches!(renew(second, &whole, 9).await, Err(Error::Fenced { .. })),

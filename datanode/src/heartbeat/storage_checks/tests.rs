@@ -1,7 +1,7 @@
 //! Tests of the checks' schedule, their counts, stuck writes and unscheduled heartbeats, in virtual time.
 //! `src/tests/write_health.rs` checks what reaches the heartbeat stream.
 
-use std::sync::{Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard};
 
 use async_trait::async_trait;
 use metasrv_core::id::{Epoch, RegionId};
@@ -38,7 +38,7 @@ impl StorageCheck for ScriptedStorage {
     async fn check_storage(&self) -> Result<(), RegionError> {
         let _running = Arc::clone(&self.running);
         let (takes, error, panics) = {
-            let mut script = self.script.lock().unwrap();
+            let mut script = self.script.lock();
             script.began.push(Instant::now());
             (script.takes, script.error.clone(), script.panics)
         };
@@ -48,11 +48,11 @@ impl StorageCheck for ScriptedStorage {
     }
 
     fn idle_interval(&self) -> Duration {
-        self.script.lock().unwrap().idle_interval
+        self.script.lock().idle_interval
     }
 
     fn last_write_age(&self) -> Option<Duration> {
-        let (panics, last_write) = Some(self.script.lock().unwrap()).map(|it| (it.panics, it.last_write))?;
+        let (panics, last_write) = Some(self.script.lock()).map(|it| (it.panics, it.last_write))?;
         assert!(!panics, "planted panic");
         last_write.map(|began| began.elapsed())
     }
@@ -60,6 +60,9 @@ impl StorageCheck for ScriptedStorage {
 
 #[async_trait]
 impl RegionServer for ScriptedStorage {
+    async fn open_for_writing(&self, _: &crate::OpenRequest) -> Result<(), RegionError> {
+        Ok(())
+    }
     async fn open(&self, _: RegionId, _: OpenOptions) -> Result<(), RegionError> {
         Ok(())
     }
@@ -101,7 +104,7 @@ impl Bench {
         tasks.spawn(async move {
             loop {
                 watched.urgent().await;
-                sent.lock().unwrap().push(Instant::now());
+                sent.lock().push(Instant::now());
             }
         });
         Bench { storage, keeper, start: Instant::now(), heartbeats, _tasks: tasks }
@@ -116,7 +119,7 @@ impl Bench {
     }
 
     fn script(&self) -> MutexGuard<'_, Script> {
-        self.storage.script.lock().unwrap()
+        self.storage.script.lock()
     }
 
     /// Waits until `seconds` after the start, and returns the report of that moment.
@@ -136,7 +139,7 @@ impl Bench {
     }
 
     fn take_heartbeats(&self) -> Vec<f64> {
-        self.heartbeats.lock().unwrap().drain(..).map(|at| (at - self.start).as_secs_f64()).collect()
+        self.heartbeats.lock().drain(..).map(|at| (at - self.start).as_secs_f64()).collect()
     }
 
     /// Opens a region, and begins a write to it.

@@ -12,8 +12,10 @@ use super::opening::Opener;
 use crate::abilities::FollowOutcome;
 use crate::instructions::region_work::catch_panic;
 use crate::lease::followers::follower::{CopyPhase, FollowCall, Follower, Turn};
+use crate::open_mode::OpenAs;
 use crate::open_request::OpenRequest;
-use crate::region_server::{OpenAs, OpenOptions, RegionError, RegionServerEvent};
+use crate::region_server::OpenOptions;
+use crate::region_server::{RegionError, RegionServerEvent};
 
 /// Delay before a copy is opened again after its first error, and the limit to which further errors double it.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
@@ -52,7 +54,7 @@ impl InstructionExecutor {
         turn: &Turn<'_>,
     ) -> Result<(), RegionError> {
         follower.set_phase(CopyPhase::Opening);
-        let options = OpenOptions::candidate(epoch);
+        let options = OpenOptions::new(epoch);
         let request = OpenRequest {
             range: follower.range().map(Arc::unwrap_or_clone),
             installation: self.client.installation(),
@@ -82,8 +84,8 @@ impl InstructionExecutor {
     /// Takes the turn for the follower's task. Returns `None` if the copy is no longer in `phase`.
     async fn turn_in<'a>(&self, follower: &'a Arc<Follower>, phase: CopyPhase) -> Option<Turn<'a>> {
         let turn = follower.background_turn().await;
-        // The application can register a leader through its event channel, without an instruction.
-        if self.keeper.region(follower.region).is_some_and(|open| open.options().kind == OpenAs::Leader) {
+        // The application can register a writer through its event channel, without an instruction.
+        if self.keeper.region(follower.region).is_some_and(|open| open.mode().kind == OpenAs::Writer) {
             follower.end();
             self.forget_follower(follower);
         }

@@ -2,15 +2,15 @@
 //!
 //! | the region is | `FollowRegions` | open as a candidate | open for writing | close the follower | not routed |
 //! | --- | --- | --- | --- | --- | --- |
-//! | closed | follower | candidate | leader | closed | closed |
-//! | a follower | follower | both | leader | closed | follower |
-//! | a candidate | follower | candidate | leader | candidate | closed |
-//! | both | follower | both | leader | candidate | follower |
-//! | a leader under a lower epoch | follower | candidate | leader | leader | closed |
+//! | closed | follower | candidate | writer | closed | closed |
+//! | a follower | follower | both | writer | closed | follower |
+//! | a candidate | follower | candidate | writer | candidate | closed |
+//! | both | follower | both | writer | candidate | follower |
+//! | a writer under a lower epoch | follower | candidate | writer | writer | closed |
 //!
 //! A transition between two open states keeps the region's data.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -21,8 +21,9 @@ use super::InstructionExecutor;
 use crate::instructions::action::{Action, WorkKey};
 use crate::instructions::region_work::{WorkLimiter, catch_panic};
 use crate::lease::followers::follower::{CopyPhase, Follower};
+use crate::open_mode::{OpenAs, OpenMode};
 use crate::open_request::OpenRequest;
-use crate::region_server::{OpenAs, OpenOptions, RegionError, RegionRole, RegionServerEvent};
+use crate::region_server::{RegionError, RegionRole, RegionServerEvent};
 
 /// Interval between attempts to queue the closing of all followers. One attempt suffices unless a queue is full.
 const DISMISS_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,11 +40,10 @@ impl InstructionExecutor {
         if followed < epoch || (followed == epoch && !writes) {
             return Ok(());
         }
-        Err(RegionError {
-            message: format!("the follower is at epoch {followed}, so epoch {epoch} is outdated"),
-            // Another process has opened the region under that epoch. After a restore, metasrv does not know.
-            storage_epoch: writes.then_some(followed),
-        })
+        let error =
+            RegionError::new(format!("the follower is at epoch {followed}, so epoch {epoch} is outdated"));
+        // Another process has opened the region under that epoch. After a restore, metasrv does not know.
+        Err(error.with_storage_epoch(writes.then_some(followed)))
     }
 
     /// Returns the limiter for an action. Actions that load nothing must not wait behind those that do.
@@ -54,25 +54,25 @@ impl InstructionExecutor {
             Action::Open if phase().is_some_and(|phase| phase != CopyPhase::Closed) => {
                 self.limiters.for_action(Action::Upgrade)
             }
-            Action::Follow if self.leads(region) => self.limiters.for_action(Action::Close),
+            Action::Follow if self.is_writer(region) => self.limiters.for_action(Action::Close),
             _ => self.limiters.for_action(action),
         }
     }
 
-    fn leads(&self, region: RegionId) -> bool {
-        self.keeper.region(region).is_some_and(|open| open.options().kind == OpenAs::Leader)
+    fn is_writer(&self, region: RegionId) -> bool {
+        self.keeper.region(region).is_some_and(|open| open.mode().kind == OpenAs::Writer)
     }
 
-    /// Permanently stops the writes of a leader that is told to follow. Fails unless its epoch is below `epoch`.
-    pub(super) fn stop_leading(
+    /// Permanently stops the writes of a writer that is told to follow. Fails unless its epoch is below `epoch`.
+    pub(super) fn stop_writer(
         &self,
-        held: Option<OpenOptions>,
+        held: Option<OpenMode>,
         target: &RegionTarget,
     ) -> Result<(), RegionError> {
         if self.keeper.followers.is_none() {
             return Err(RegionError::new("the region server does not offer `Following`"));
         }
-        let Some(OpenOptions { epoch, kind: OpenAs::Leader }) = held else { return Ok(()) };
+        let Some(OpenMode { epoch, kind: OpenAs::Writer }) = held else { return Ok(()) };
         if epoch >= Epoch(target.epoch) {
             return Err(RegionError::new(format!(
                 "this datanode is the region's writer under epoch {epoch}"
@@ -85,14 +85,14 @@ impl InstructionExecutor {
     /// Makes a region a follower and nothing else. Loading is left to the follower's task.
     pub(super) async fn follow(
         self: &Arc<Self>,
-        held: Option<OpenOptions>,
+        held: Option<OpenMode>,
         target: &RegionTarget,
     ) -> Result<(), RegionError> {
         let (region, epoch) = (RegionId(target.region_id), Epoch(target.epoch));
-        self.stop_leading(held, target)?;
+        self.stop_writer(held, target)?;
         let Some(table) = &self.keeper.followers else { return Ok(()) };
         let kind = held.map(|held| held.kind);
-        if let Some(follower) = table.get(region).filter(|_| kind != Some(OpenAs::Leader)) {
+        if let Some(follower) = table.get(region).filter(|_| kind != Some(OpenAs::Writer)) {
             follower.raise(epoch, target.range.clone());
             self.keeper.apply_event(RegionServerEvent::Deregistered(region));
             return Ok(());
@@ -100,7 +100,7 @@ impl InstructionExecutor {
         let phase = match kind {
             None => CopyPhase::Closed,
             Some(OpenAs::Candidate) => CopyPhase::Open,
-            Some(OpenAs::Leader) => self.drain_former_leader(region).await?,
+            Some(OpenAs::Writer) => self.drain_former_writer(region).await?,
         };
         let follower = table.insert(region, epoch, target.range.clone(), phase)?;
         self.keeper.apply_event(RegionServerEvent::Deregistered(region));
@@ -108,20 +108,20 @@ impl InstructionExecutor {
             let turn = follower.interrupt().await;
             // After an error, the follower's task loads the region from the beginning.
             if self.open_copy(&follower, epoch, &turn).await.is_ok() {
-                let notify = async { self.server.set_role(region, epoch, RegionRole::Follower).await };
+                let notify = async { self.server.set_role(region, epoch, RegionRole::ReadOnly).await };
                 // A panic must not leave the follower without its task. The panic hook has logged it.
                 let _ = catch_panic(notify.map(Ok)).await;
             }
         }
-        let mut tasks = self.follower_tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tasks = self.follower_tasks.lock();
         while tasks.try_join_next().is_some() {}
         tasks.spawn(Arc::clone(self).run_follower(follower));
         Ok(())
     }
 
-    /// Waits for the in-flight writes of a stopped leader, and returns the phase in which its follower starts.
+    /// Waits for the in-flight writes of a stopped writer, and returns the phase in which its follower starts.
     /// If a write hangs, the region is closed, because that write could still change the copy.
-    async fn drain_former_leader(&self, region: RegionId) -> Result<CopyPhase, RegionError> {
+    async fn drain_former_writer(&self, region: RegionId) -> Result<CopyPhase, RegionError> {
         self.end_follower(region).await;
         if let Some(writes) = self.keeper.writes(region)
             && tokio::time::timeout(self.write_drain_timeout(), writes.drained()).await.is_err()
@@ -132,7 +132,7 @@ impl InstructionExecutor {
     }
 
     /// Registers a follower as a migration's candidate too, and loads it first if necessary. The follower keeps
-    /// its epoch and range, because the leader of `target` may not have finished a take-over yet.
+    /// its epoch and range, because the writer of `target` may not have finished a take-over yet.
     pub(super) async fn open_follower_as_candidate(
         &self,
         follower: &Follower,
@@ -157,7 +157,7 @@ impl InstructionExecutor {
         }
     }
 
-    /// Opens a region for writing. The take-over may open its source as a leader, so a follower of the source
+    /// Opens a region for writing. The take-over may open its source as a writer, so a follower of the source
     /// serves no reads meanwhile, and is opened as a candidate again afterwards.
     pub(super) async fn open_beside_followers(&self, request: &OpenRequest) -> Result<(), RegionError> {
         let source = request.take_over.as_ref().zip(self.keeper.followers.as_ref());

@@ -4,11 +4,11 @@
 //! take-over. The keeper does not report such a region, so metasrv would never send an instruction to close
 //! it.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_core::catalog::Entry;
-use metasrv_core::guard::{self, Rule};
+use metasrv_core::guard::Rule;
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::keyspace::check_name;
 use metasrv_proto::admin::RegionTarget;
@@ -18,8 +18,10 @@ use crate::abilities::StoredRegion;
 use crate::fit_check::check_owner;
 use crate::instructions::action::{Action, WorkKey};
 use crate::instructions::region_work::catch_panic;
+use crate::open_mode::OpenMode;
 use crate::open_request::OpenRequest;
-use crate::region_server::{OpenOptions, RegionError, RegionServerEvent};
+use crate::region_server::OpenOptions;
+use crate::region_server::{RegionError, RegionServerEvent};
 
 /// Number of attempts to close a region that was not reported to metasrv as open.
 const CLOSE_ATTEMPTS: u32 = 3;
@@ -45,12 +47,11 @@ pub(super) enum Opener {
 impl InstructionExecutor {
     pub(super) async fn open_candidate(
         &self,
-        held: Option<OpenOptions>,
+        held: Option<OpenMode>,
         target: &RegionTarget,
     ) -> Result<(), RegionError> {
         let (region, epoch) = (RegionId(target.region_id), Epoch(target.epoch));
-        let options = OpenOptions::candidate(epoch);
-        if is_open_as(held, options)? {
+        if is_open_as(held, OpenMode::candidate(epoch))? {
             return Ok(());
         }
         let request = OpenRequest::from_target(target, self.client.installation(), false);
@@ -58,7 +59,9 @@ impl InstructionExecutor {
         if let Some(follower) = self.keeper.follower(region) {
             return self.open_follower_as_candidate(&follower, target).await;
         }
-        if let Err(error) = catch_panic(async { self.server.open(region, options).await }).await {
+        if let Err(error) =
+            catch_panic(async { self.server.open(region, OpenOptions::new(epoch)).await }).await
+        {
             self.close_after_failed_open(region).await;
             return Err(error);
         }
@@ -71,14 +74,14 @@ impl InstructionExecutor {
 
     pub(super) async fn open_for_writing(
         self: &Arc<Self>,
-        held: Option<OpenOptions>,
+        held: Option<OpenMode>,
         target: &RegionTarget,
         is_upgrade: bool,
     ) -> Result<(), RegionError> {
         let mut request = OpenRequest::from_target(target, self.client.installation(), is_upgrade);
         let (region, epoch) = (request.region, request.epoch);
         self.check_not_stopped(region, epoch)?;
-        if is_open_as(held, OpenOptions::leader(epoch))? {
+        if is_open_as(held, OpenMode::writer(epoch))? {
             if request.range.is_none() || request.range == self.keeper.range(region) {
                 return Ok(());
             }
@@ -164,7 +167,7 @@ impl InstructionExecutor {
             return Ok(());
         }
         let entry = Entry::Name(range.keyspace_id, target.keyspace.clone()).to_string();
-        let named = || self.named.lock().unwrap_or_else(PoisonError::into_inner);
+        let named = || self.named.lock();
         // A restore or a recovery raises epochs by far more, and its storage may lack the entry.
         if named().get(&entry).is_some_and(|at| target.epoch <= at.0.saturating_add(RENAME_AFTER_EPOCHS)) {
             return Ok(());
@@ -182,7 +185,7 @@ impl InstructionExecutor {
     /// epoch, because its state in the region server is unknown.
     async fn close_after_failed_open(&self, region: RegionId) {
         self.keeper.health.note_region_failure();
-        if guard::enabled(Rule::FailedOpenCloses) {
+        if Rule::FailedOpenCloses.is_enabled() {
             self.keeper.apply_event(RegionServerEvent::Deregistered(region));
             self.close_unreported(region).await;
         }
@@ -248,12 +251,12 @@ impl InstructionExecutor {
     }
 }
 
-/// Returns whether the region is already open with the `wanted` options. Fails if it is open under the same
+/// Returns whether the region is already open in the `wanted` mode. Fails if it is open under the same
 /// epoch in the other role.
-fn is_open_as(held: Option<OpenOptions>, wanted: OpenOptions) -> Result<bool, RegionError> {
+fn is_open_as(held: Option<OpenMode>, wanted: OpenMode) -> Result<bool, RegionError> {
     match held {
         Some(held) if held == wanted => Ok(true),
-        Some(OpenOptions { epoch, kind }) if epoch == wanted.epoch => {
+        Some(OpenMode { epoch, kind }) if epoch == wanted.epoch => {
             Err(RegionError::new(format!("the region is already open as a {kind:?} under the same epoch")))
         }
         _ => Ok(false),

@@ -7,7 +7,6 @@ use super::RegionAliveKeeper;
 use crate::lease::requests::{MAX_ERROR_BYTES, RequestKind, TrackedRequest};
 use crate::lease::truncate_error;
 use crate::lease::write_health::WriteHealth;
-use crate::mutex::lock;
 
 impl RegionAliveKeeper {
     /// Returns the results of the latest storage checks, and the regions whose requests are stuck or fail.
@@ -30,7 +29,7 @@ impl RegionAliveKeeper {
     #[doc(hidden)]
     pub fn record_call(&self, region: RegionId, began: Instant, error: Option<&str>) {
         let error = error.map(|error| truncate_error(error, MAX_ERROR_BYTES));
-        if lock(&self.health.calls).as_mut().is_some_and(|calls| calls.record(region, began, error)) {
+        if self.health.calls.lock().as_mut().is_some_and(|calls| calls.record(region, began, error)) {
             self.health.changed.notify_one();
         }
     }
@@ -40,7 +39,7 @@ impl RegionAliveKeeper {
     #[doc(hidden)]
     pub fn record_check(&self, began: Instant, error: Option<&str>, is_proof: bool) {
         let error = error.map(|error| truncate_error(error, MAX_ERROR_BYTES));
-        if lock(&self.health.calls).as_mut().is_some_and(|calls| calls.record_check(began, error, is_proof)) {
+        if self.health.calls.lock().as_mut().is_some_and(|calls| calls.record_check(began, error, is_proof)) {
             self.health.changed.notify_one();
         }
     }

@@ -5,18 +5,19 @@
 //! leader relies on that.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::GivenUpRegion;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::RegionAliveKeeper;
 use crate::lease::truncate_error;
-use crate::region_server::OpenOptions;
+use crate::open_mode::OpenMode;
 
 /// Maximum number of given-up regions in one heartbeat. The rest follow once these are closed.
 const MAX_REPORTED_REGIONS: usize = 1_000;
@@ -49,7 +50,7 @@ enum WriteDrainState {
 
 impl GivenUpRegions {
     fn regions(&self) -> MutexGuard<'_, BTreeMap<RegionId, GivenUpEntry>> {
-        self.regions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.regions.lock()
     }
 }
 
@@ -60,11 +61,11 @@ impl RegionAliveKeeper {
     /// bytes) to metasrv. metasrv then assigns the region to another datanode, or to this one under a higher
     /// epoch.
     ///
-    /// Does nothing if this process does not lead the region under `epoch`, or the region is already being
+    /// Does nothing if this process does not own the region under `epoch`, or the region is already being
     /// moved.
     pub fn give_up(&self, region: RegionId, epoch: Epoch, why: impl Into<String>) {
         let Some(open) = self.region(region) else { return };
-        if open.options() != OpenOptions::leader(epoch) || self.stopped(region) >= epoch {
+        if open.mode() != OpenMode::writer(epoch) || self.stopped(region) >= epoch {
             return;
         }
         let why = truncate_error(&why.into(), MAX_REASON_BYTES);

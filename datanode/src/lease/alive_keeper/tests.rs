@@ -24,7 +24,10 @@ struct RoleRecorder(Mutex<Vec<(u64, u64, RegionRole)>>, Mutex<Vec<RegionStat>>);
 
 #[async_trait]
 impl RegionServer for RoleRecorder {
-    async fn open(&self, _: RegionId, _: OpenOptions) -> Result<(), RegionError> {
+    async fn open_for_writing(&self, _: &crate::OpenRequest) -> Result<(), RegionError> {
+        Ok(())
+    }
+    async fn open(&self, _: RegionId, _: crate::OpenOptions) -> Result<(), RegionError> {
         Ok(())
     }
 
@@ -33,7 +36,7 @@ impl RegionServer for RoleRecorder {
     }
 
     async fn set_role(&self, region: RegionId, epoch: Epoch, role: RegionRole) {
-        self.0.lock().unwrap().push((region.0, epoch.0, role));
+        self.0.lock().push((region.0, epoch.0, role));
     }
 
     async fn flush(&self, _: RegionId) -> Result<(), RegionError> {
@@ -42,7 +45,7 @@ impl RegionServer for RoleRecorder {
 
     fn stats(&self) -> Vec<RegionStat> {
         let engine = "test".to_owned();
-        let stats = self.1.lock().unwrap();
+        let stats = self.1.lock();
         if !stats.is_empty() {
             return stats.clone();
         }
@@ -114,7 +117,7 @@ impl Bench {
     }
 
     fn roles(&self) -> Vec<(u64, u64, RegionRole)> {
-        std::mem::take(&mut *self.roles.0.lock().unwrap())
+        std::mem::take(&mut *self.roles.0.lock())
     }
 }
 
@@ -142,18 +145,18 @@ async fn an_expired_region_is_read_only_and_writable_again_by_a_grant_alone() {
     let bench = bench([(1, 3)]);
     bench.grant([(1, 3)]).unwrap();
     bench.advance(1).await;
-    assert_eq!(bench.roles(), [(1, 3, RegionRole::Leader)]);
+    assert_eq!(bench.roles(), [(1, 3, RegionRole::Writer)]);
     for _ in 0..5 {
         bench.advance(500).await;
         bench.grant([(1, 3)]).unwrap();
     }
     assert_eq!(bench.roles(), [], "a renewal in time is no change of role");
     bench.advance(2_000).await;
-    assert_eq!(bench.roles(), [(1, 3, RegionRole::Follower)]);
+    assert_eq!(bench.roles(), [(1, 3, RegionRole::ReadOnly)]);
     bench.grant([(1, 3)]).unwrap();
     assert!(bench.writable(1));
     bench.advance(1).await;
-    assert_eq!(bench.roles(), [(1, 3, RegionRole::Leader)]);
+    assert_eq!(bench.roles(), [(1, 3, RegionRole::Writer)]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -221,7 +224,7 @@ async fn the_largest_changes_are_said_first() {
         wcus: i64::try_from(region * 100).unwrap(),
         ..RegionStat::default()
     };
-    *bench.roles.1.lock().unwrap() = (1..=200).map(busy).collect();
+    *bench.roles.1.lock() = (1..=200).map(busy).collect();
     let listed = || -> Vec<u64> {
         let (_, (report, _)) = bench.keeper.report(false, true);
         report.iter().map(|stat| stat.region_id).collect()
@@ -238,8 +241,7 @@ async fn a_stats_interval_delays_changed_regions_but_not_the_totals() {
     let mut reports = Vec::new();
     for rcus in [800, 0, 800, 0] {
         tokio::time::advance(Duration::from_secs(1)).await;
-        *bench.roles.1.lock().unwrap() =
-            vec![RegionStat { region: RegionId(1), rcus, ..RegionStat::default() }];
+        *bench.roles.1.lock() = vec![RegionStat { region: RegionId(1), rcus, ..RegionStat::default() }];
         let (_, (listed, set)) = bench.keeper.report(false, true);
         reports.push((set.rcus, listed.first().map(|stat| stat.rcus)));
     }
@@ -256,7 +258,7 @@ async fn statistics_follow_a_handshake_without_a_list() {
         approximate_bytes: 1 << 30,
         ..RegionStat::default()
     };
-    *bench.roles.1.lock().unwrap() = (1..=2_000).map(stat).collect();
+    *bench.roles.1.lock() = (1..=2_000).map(stat).collect();
     let (_, (listed, set)) = bench.keeper.digest_handshake();
     assert_eq!((listed.len(), set.complete, set.count, set.rcus), (0, false, 2_000, 1_000));
     let heartbeats: Vec<_> = (0..11).map(|_| bench.keeper.report(false, true).1.0).collect();
@@ -283,7 +285,7 @@ async fn ten_thousand_regions_need_one_task_and_one_timer() {
     bench.advance(600).await;
     let told = bench.roles();
     assert_eq!(told.len(), 5_000);
-    assert!(told.iter().all(|(region, _, role)| *region > MANY / 2 && *role == RegionRole::Follower));
+    assert!(told.iter().all(|(region, _, role)| *region > MANY / 2 && *role == RegionRole::ReadOnly));
     bench.advance(1_000).await;
     assert_eq!(bench.roles().len(), 5_000);
 }
@@ -393,10 +395,7 @@ async fn only_scheduled_heartbeats_of_a_large_datanode_collect_figures() {
     (1..=3_000).for_each(open);
     keeper.report(true, true);
     let last = RegionStat { region: RegionId(7_975), rcus: 1, approximate_bytes: 9, ..RegionStat::default() };
-    told.1
-        .lock()
-        .unwrap()
-        .extend([RegionStat { region: RegionId(1), rcus: 1, ..RegionStat::default() }, last]);
+    told.1.lock().extend([RegionStat { region: RegionId(1), rcus: 1, ..RegionStat::default() }, last]);
     let mut collections = 0;
     for first in (3_001..7_976).step_by(25) {
         tokio::time::advance(Duration::from_millis(5)).await;

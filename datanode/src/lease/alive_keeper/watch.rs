@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_core::id::RegionId;
@@ -40,7 +40,7 @@ impl RegionAliveKeeper {
     /// Starts watching regions that became writable, and queues a role update for each region whose lease may
     /// have expired.
     fn check_deadlines(&self, deadlines: &mut LeaseDeadlines) {
-        let revived = std::mem::take(&mut *self.revived.lock().unwrap_or_else(PoisonError::into_inner));
+        let revived = std::mem::take(&mut *self.revived.lock());
         for region in revived {
             if let Some(at) = self.region(region).and_then(|open| open.start_watching()) {
                 deadlines.add(at, region);
@@ -71,7 +71,7 @@ impl RegionAliveKeeper {
     }
 
     pub(super) fn queue_role_update(&self, region: RegionId) {
-        self.pending_roles.lock().unwrap_or_else(PoisonError::into_inner).insert(region);
+        self.pending_roles.lock().insert(region);
         self.roles_notify.notify_one();
     }
 
@@ -80,18 +80,17 @@ impl RegionAliveKeeper {
     pub(crate) async fn deliver_role_updates(self: Arc<Self>) {
         loop {
             self.roles_notify.notified().await;
-            let untold =
-                std::mem::take(&mut *self.pending_roles.lock().unwrap_or_else(PoisonError::into_inner));
+            let untold = std::mem::take(&mut *self.pending_roles.lock());
             for region in untold {
                 let Some((epoch, role)) = self.region(region).and_then(|open| open.take_role_change()) else {
                     continue;
                 };
                 match role {
-                    RegionRole::Leader => tracing::info!(%region, %epoch, "region is writable"),
-                    RegionRole::Follower => {
+                    RegionRole::Writer => tracing::info!(%region, %epoch, "region is writable"),
+                    RegionRole::ReadOnly => {
                         tracing::warn!(%region, %epoch, "region is read-only until a lease is granted")
                     }
-                    RegionRole::Downgrading => {
+                    RegionRole::Stopped => {
                         tracing::info!(%region, %epoch, "region is permanently read-only under this epoch")
                     }
                 }

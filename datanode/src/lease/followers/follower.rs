@@ -21,7 +21,7 @@ use super::report::FollowerLedger;
 pub struct FollowerStatus {
     /// Id of the region that is followed.
     pub region: RegionId,
-    /// The epoch of the region's leader, as last announced by metasrv.
+    /// The epoch of the region's writer, as last announced by metasrv.
     pub epoch: Epoch,
     /// Whether the copy is loading, warm or failed.
     pub state: FollowerState,
@@ -39,7 +39,7 @@ pub(crate) enum CopyPhase {
     Opening,
     /// The copy is open as a candidate.
     Open,
-    /// The copy has data, but may be open as a leader. It must be opened as a candidate again.
+    /// The copy has data, but may be open as a writer. It must be opened as a candidate again.
     Reopen,
 }
 

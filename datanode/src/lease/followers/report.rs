@@ -1,13 +1,13 @@
 //! Builds the `FollowerSet` of heartbeats: a digest of all followers, and either the changes or the full list.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use metasrv_core::follower::{FollowerState, hash_follower};
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{FollowerSet, FollowerStat};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::lease::truncate_error;
@@ -137,7 +137,7 @@ impl FollowerLedger {
     }
 
     fn lock(&self) -> MutexGuard<'_, LedgerState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

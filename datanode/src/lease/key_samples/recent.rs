@@ -7,14 +7,14 @@
 //! sampling rate.
 
 use std::collections::VecDeque;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use metasrv_core::keyspace::BOUND_BYTES;
 use metasrv_proto::admin::{KeyRange, SampledKey};
 use metasrv_proto::key::place;
+use parking_lot::Mutex;
 
-use super::{KeyDigest, lock};
+use super::KeyDigest;
 use crate::halves::truncate_to_bound;
 
 /// Number of samples kept. A share is then accurate to about four percentage points.
@@ -96,7 +96,7 @@ impl RecentRequests {
     /// Records a sampled request. A scan has no key.
     pub(super) fn record(&self, key: Option<&[u8]>, digest: Option<KeyDigest>) {
         let hash = key.and_then(|key| <[u8; 8]>::try_from(&*place(key, true)).ok()).unwrap_or(NO_KEY);
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.samples.len() == MAX_SAMPLES {
             state.samples.pop_front();
         }
@@ -121,7 +121,7 @@ impl RecentRequests {
 
     /// Records a heartbeat's `units`. `requests` is the wrapping count of all requests so far.
     pub(super) fn record_heartbeat(&self, units: i64, requests: u32, now_ms: u64) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let (reported_ms, counted) = std::mem::replace(&mut state.reported, (now_ms, requests));
         let elapsed_ms = now_ms.saturating_sub(reported_ms);
         state.units = state.units * 0.5_f64.powf(elapsed_ms as f64 / HALF_LIFE_MS) + units.max(0) as f64;
@@ -143,7 +143,7 @@ pub(super) fn hottest_key(
     range: &KeyRange,
     now_ms: Option<u64>,
 ) -> Option<SampledKey> {
-    let sides = sides.map(|side| lock(&side.state));
+    let sides = sides.map(|side| side.state.lock());
     let reported_ms = sides.iter().map(|side| side.reported.0).max()?;
     if now_ms.is_some_and(|now_ms| now_ms.saturating_sub(reported_ms) >= MAX_AGE_MS) {
         return None;

@@ -9,11 +9,11 @@ const REGION: RegionId = RegionId(7);
 fn leader_handle() -> (Arc<ManualClock>, RegionLeaseHandle) {
     let clock = Arc::new(ManualClock::default());
     clock.set(5_000);
-    let handle = opened(OpenOptions::leader(Epoch(2)), &clock);
+    let handle = opened(OpenMode::writer(Epoch(2)), &clock);
     (clock, handle)
 }
 
-fn opened(options: OpenOptions, clock: &Arc<ManualClock>) -> RegionLeaseHandle {
+fn opened(options: OpenMode, clock: &Arc<ManualClock>) -> RegionLeaseHandle {
     let (writes, server) = (Arc::default(), Weak::<crate::tests::MemoryRegionServer>::new());
     let opening = LeaseInit { options, range: None, version: 1, stopped: Epoch(0), writes, server };
     RegionLeaseHandle::new(REGION, opening, Arc::default(), clock.clone())
@@ -30,7 +30,7 @@ fn an_opened_region_is_read_only_until_a_grant_for_its_epoch() {
     assert_eq!(handle.grant(Epoch(1), at(5_000), LEASE_LENGTH), GrantEffect::Ignored);
     assert_eq!(handle.grant(Epoch(3), at(5_000), LEASE_LENGTH), GrantEffect::Ignored);
     assert_eq!(handle.grant(Epoch(2), at(5_000), LEASE_LENGTH), GrantEffect::Revived);
-    assert_eq!(handle.role(), RegionRole::Leader);
+    assert_eq!(handle.role(), RegionRole::Writer);
     let guard = handle.write_guard().unwrap();
     assert_eq!(guard.epoch(), Epoch(2));
     clock.set(5_989);
@@ -45,7 +45,7 @@ fn an_expired_region_is_writable_again_without_help() {
     let (clock, handle) = leader_handle();
     handle.grant(Epoch(2), at(5_000), LEASE_LENGTH);
     clock.set(9_000);
-    assert_eq!(handle.role(), RegionRole::Follower);
+    assert_eq!(handle.role(), RegionRole::ReadOnly);
     assert_eq!(handle.grant(Epoch(2), at(8_900), LEASE_LENGTH), GrantEffect::Revived);
     assert!(handle.write_guard().is_ok());
 }
@@ -65,7 +65,7 @@ fn an_answer_from_before_the_opening_says_nothing_about_it() {
     assert!(handle.is_newer_than(at(4_999)) && !handle.is_newer_than(at(5_000)));
     handle.grant(Epoch(2), at(5_000), LEASE_LENGTH);
     clock.set(5_100);
-    handle.raise(OpenOptions::leader(Epoch(3)), None, 2);
+    handle.raise(OpenMode::writer(Epoch(3)), None, 2);
     assert!(handle.write_guard().is_err(), "a raised epoch takes the right away");
     assert_eq!(handle.grant(Epoch(3), at(5_050), LEASE_LENGTH), GrantEffect::Ignored);
     assert_eq!(handle.grant(Epoch(3), at(5_100), LEASE_LENGTH), GrantEffect::Revived);
@@ -76,10 +76,10 @@ fn a_closed_region_stays_closed_and_its_roles_are_told_once() {
     let (clock, handle) = leader_handle();
     assert_eq!(handle.take_role_change(), None, "read-only is what an opened region is");
     handle.grant(Epoch(2), at(5_000), LEASE_LENGTH);
-    assert_eq!(handle.take_role_change(), Some((Epoch(2), RegionRole::Leader)));
+    assert_eq!(handle.take_role_change(), Some((Epoch(2), RegionRole::Writer)));
     assert_eq!(handle.take_role_change(), None);
     clock.set(6_000);
-    assert_eq!(handle.take_role_change(), Some((Epoch(2), RegionRole::Follower)));
+    assert_eq!(handle.take_role_change(), Some((Epoch(2), RegionRole::ReadOnly)));
     handle.close();
     assert_eq!(handle.grant(Epoch(2), at(6_000), LEASE_LENGTH), GrantEffect::Ignored);
     assert_eq!(handle.write_guard().unwrap_err(), NotWritable::NotOpen(REGION));
@@ -93,15 +93,15 @@ async fn a_stopped_region_refuses_its_epoch_for_good_and_waits_for_its_writes() 
     let guard = handle.write_guard().unwrap();
     handle.stop(Epoch(2));
     assert_eq!(handle.write_guard().unwrap_err(), NotWritable::Downgraded(REGION));
-    assert_eq!(handle.role(), RegionRole::Downgrading);
+    assert_eq!(handle.role(), RegionRole::Stopped);
     assert_eq!(handle.grant(Epoch(2), at(5_000), LEASE_LENGTH), GrantEffect::Ignored, "a late answer");
     assert_eq!(guard.check(), Ok(()), "what was under way may end");
     let waits = tokio::time::timeout(Duration::from_millis(20), handle.writes.drained()).await;
     assert!(waits.is_err(), "a write is under way");
     drop(guard);
     tokio::time::timeout(Duration::from_secs(20), handle.writes.drained()).await.expect("none is left");
-    handle.raise(OpenOptions::leader(Epoch(3)), None, 2);
-    assert_eq!(handle.role(), RegionRole::Follower);
+    handle.raise(OpenMode::writer(Epoch(3)), None, 2);
+    assert_eq!(handle.role(), RegionRole::ReadOnly);
     assert_eq!(handle.grant(Epoch(3), at(5_000), LEASE_LENGTH), GrantEffect::Revived);
     assert!(handle.write_guard().is_ok());
 }
@@ -119,12 +119,12 @@ fn a_stop_under_a_newer_epoch_also_stops_the_current_one() {
 #[test]
 fn a_candidate_is_granted_nothing_until_it_leads_under_a_higher_epoch() {
     let clock = Arc::new(ManualClock::default());
-    let handle = opened(OpenOptions::candidate(Epoch(2)), &clock);
+    let handle = opened(OpenMode::candidate(Epoch(2)), &clock);
     assert_eq!(handle.grant(Epoch(2), at(0), LEASE_LENGTH), GrantEffect::Ignored);
     assert_eq!(handle.write_guard().unwrap_err(), NotWritable::Candidate(REGION));
-    handle.raise(OpenOptions::leader(Epoch(2)), None, 2);
-    assert_eq!(handle.options(), OpenOptions::candidate(Epoch(2)), "the same epoch has another leader");
-    handle.raise(OpenOptions::leader(Epoch(3)), None, 2);
+    handle.raise(OpenMode::writer(Epoch(2)), None, 2);
+    assert_eq!(handle.mode(), OpenMode::candidate(Epoch(2)), "the same epoch has another leader");
+    handle.raise(OpenMode::writer(Epoch(3)), None, 2);
     assert_eq!(handle.grant(Epoch(3), at(0), LEASE_LENGTH), GrantEffect::Revived);
 }
 
@@ -152,6 +152,6 @@ fn a_lease_is_waived_for_one_epoch_and_only_while_the_storage_is_relied_on() {
     handle.common_lease.set_until_refused(false);
     assert!(not_leased());
     handle.common_lease.set_until_refused(true);
-    handle.raise(OpenOptions::leader(Epoch(3)), None, 2);
+    handle.raise(OpenMode::writer(Epoch(3)), None, 2);
     assert!(not_leased());
 }

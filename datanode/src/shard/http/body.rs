@@ -10,20 +10,20 @@ use std::any::Any;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
 use axum::Error;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::{HeaderMap, Version};
 use hyper::body::{Frame, SizeHint};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::budget::{Charge, Exchange, Flow, SMALL_BYTES, Sender};
 use super::buffer::Buffer;
 pub use super::buffer::MAX_BUFFERED_BYTES;
+use super::meter::{BlockCharge, Pacer, SMALL_BYTES, UploadMeter};
 use super::stream::{Direction, ENDED, Gate};
-use crate::mutex::lock;
 
 /// Reads or changes the trailers of a body, when they arrive.
 type OnTrailers = Box<dyn FnOnce(&mut HeaderMap) + Send>;
@@ -49,7 +49,7 @@ pub struct Source {
     is_http2: bool,
     on_trailers: Option<OnTrailers>,
     /// Set while a client's request is open.
-    sender: Option<Sender>,
+    sender: Option<UploadMeter>,
 }
 
 impl Source {
@@ -70,20 +70,15 @@ impl Source {
     }
 
     /// Counts the bytes in memory against a budget. If that is low, no more than [`SMALL_BYTES`] are kept.
-    pub fn charge_to(&mut self, charge: Charge) {
-        if let Some(kept) = &mut self.kept {
-            kept.charge = Some(charge);
+    pub fn charge_to(&mut self, charge: impl BlockCharge + 'static) {
+        if let Some(kept) = self.kept.as_mut().filter(|_| matches!(self.rest, Rest::Open(_))) {
+            kept.charge = Some(Box::new(charge));
         }
     }
 
-    /// Keeps a modest body even if the budget is low, so that it can be sent again after a refusal.
-    pub fn keep_repeatable(&mut self) {
-        self.kept.iter_mut().for_each(|kept| kept.is_regular = true);
-    }
-
-    /// Records in the exchange's account while its client sends too little.
-    pub(super) fn watch_sender(&mut self, exchange: Arc<Exchange>) {
-        self.sender = Some(Sender::new(exchange));
+    /// Reports each poll of a client's request to `meter`.
+    pub(super) fn watch_sender(&mut self, meter: UploadMeter) {
+        self.sender = Some(meter);
     }
 
     /// Calls `inspect` with the trailers, before a reader gets them.
@@ -134,10 +129,8 @@ impl Source {
         let polled = self.poll_rest(cx);
         match (&mut self.sender, &polled) {
             _ if !matches!(self.rest, Rest::Open(_)) => self.sender = None,
-            (Some(sender), Poll::Ready(chunk)) => {
-                sender.record(Poll::Ready(chunk.as_ref().map_or(0, Bytes::len)))
-            }
-            (Some(sender), Poll::Pending) => sender.record(Poll::Pending),
+            (Some(sender), Poll::Ready(chunk)) => sender(Poll::Ready(chunk.as_ref().map_or(0, Bytes::len))),
+            (Some(sender), Poll::Pending) => sender(Poll::Pending),
             (None, _) => {}
         }
         polled
@@ -209,7 +202,7 @@ pub struct Reading {
     /// The end of the body if it is cut.
     pub when_cut: WhenCut,
     /// Limits and counts the bytes that the receiver has not taken yet.
-    pub flow: Option<Arc<Flow>>,
+    pub flow: Option<Arc<dyn Pacer>>,
     /// A value that is dropped with the reader.
     pub kept: Option<Box<dyn Any + Send>>,
 }
@@ -221,14 +214,14 @@ pub struct Pipe(Arc<Mutex<Shared>>);
 impl Pipe {
     /// Returns the body for its only receiver.
     pub fn read_once(&self, reading: Reading) -> Body {
-        let shared = &mut *lock(&self.0);
+        let shared = &mut *self.0.lock();
         let start = shared.source.kept.take().unwrap_or_default().share();
         self.reader(shared, start, reading)
     }
 
     /// Returns the body for one attempt, and cuts that of the previous attempt. Returns `None` if too much was read.
     pub fn read_again(&self, reading: Reading) -> Option<Body> {
-        let shared = &mut *lock(&self.0);
+        let shared = &mut *self.0.lock();
         let start = shared.source.kept.as_mut()?.share();
         Some(self.reader(shared, start, reading))
     }
@@ -243,27 +236,27 @@ impl Pipe {
 
     /// Returns the number of bytes that are kept for [`Pipe::read_again`], or `None` if that would fail.
     pub fn kept_bytes(&self) -> Option<usize> {
-        lock(&self.0).source.kept.as_ref().map(|kept| kept.length)
+        self.0.lock().source.kept.as_ref().map(|kept| kept.length)
     }
 
     /// Frees the memory for further attempts.
     pub fn commit(&self) {
-        lock(&self.0).source.kept = None;
+        self.0.lock().source.kept = None;
     }
 
     /// Returns whether the sender has ended the body.
     pub fn has_ended(&self) -> bool {
-        lock(&self.0).source.has_ended()
+        self.0.lock().source.has_ended()
     }
 
     /// Returns whether a read has failed.
     pub fn is_broken(&self) -> bool {
-        matches!(lock(&self.0).source.rest, Rest::Broken(_))
+        matches!(self.0.lock().source.rest, Rest::Broken(_))
     }
 
     /// Returns the time of the last chunk, and whether the reader waits for the sender.
     pub fn progress(&self) -> (Instant, bool) {
-        let shared = lock(&self.0);
+        let shared = self.0.lock();
         (shared.last_chunk_at, shared.awaits_sender)
     }
 
@@ -272,7 +265,7 @@ impl Pipe {
         let shared = Arc::downgrade(&self.0);
         move || {
             let Some(shared) = shared.upgrade() else { return };
-            let shared = &mut *lock(&shared);
+            let shared = &mut *shared.lock();
             if !shared.source.has_ended() {
                 shared.source.rest = Rest::Cut;
                 shared.reader.1.take().into_iter().for_each(Waker::wake);
@@ -301,7 +294,7 @@ type Next = (Option<Frame<Bytes>>, bool);
 impl Reader {
     /// The error is `None` if the body was cut.
     fn poll_source(&mut self, cx: &mut Context<'_>) -> Poll<Result<Next, Option<Error>>> {
-        let Shared { source, last_chunk_at, awaits_sender, reader } = &mut *lock(&self.pipe.0);
+        let Shared { source, last_chunk_at, awaits_sender, reader } = &mut *self.pipe.0.lock();
         if reader.0 != self.number || matches!(source.rest, Rest::Cut) {
             return Poll::Ready(Err(None));
         }
@@ -326,7 +319,7 @@ impl Reader {
             if bytes.len() > SMALL_BYTES {
                 self.start.push_front(bytes.split_off(SMALL_BYTES));
             }
-            chunk = Some(flow.send(bytes));
+            chunk = Some(Arc::clone(flow).send(bytes));
         }
         Poll::Ready(match (chunk, &mut source.rest) {
             (Some(chunk), rest) => {

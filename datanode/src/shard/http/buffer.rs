@@ -3,15 +3,11 @@
 use std::collections::VecDeque;
 
 use axum::body::Bytes;
-use tokio::sync::OwnedSemaphorePermit;
 
-use super::budget::{Charge, SMALL_BYTES};
+use super::meter::{BlockCharge, SMALL_BYTES};
 
 /// Maximum number of bytes of one body that a node keeps in memory.
 pub const MAX_BUFFERED_BYTES: usize = 2 << 20;
-
-/// Maximum number of bytes of a regular client's request that a node keeps while its budget is low.
-const REPEATABLE_BYTES: usize = 16 * SMALL_BYTES;
 
 /// Copies chunks into blocks of [`SMALL_BYTES`]. A small chunk would keep hyper's whole buffer alive, and blocks of one
 /// size do not fragment the heap.
@@ -23,24 +19,9 @@ pub(super) struct Buffer {
     tail: Vec<u8>,
     pub length: usize,
     /// The charge for the tail, unless that is the first block.
-    pub charge: Option<Charge>,
-    /// Whether this is the request of a client that has succeeded before.
-    pub is_regular: bool,
-    /// The permits for the blocks that were added while the budget was low.
-    permits: Vec<OwnedSemaphorePermit>,
+    pub charge: Option<Box<dyn BlockCharge>>,
     /// Whether the body has exceeded its limit, or the budget.
     pub is_full: bool,
-}
-
-struct Block {
-    bytes: Vec<u8>,
-    _charge: Charge,
-}
-
-impl AsRef<[u8]> for Block {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
 }
 
 impl Buffer {
@@ -53,7 +34,7 @@ impl Buffer {
             let (part, rest) = chunk.split_at(chunk.len().min(SMALL_BYTES - self.tail.len()));
             if self.tail.is_empty() && self.length >= SMALL_BYTES {
                 self.tail.reserve_exact(SMALL_BYTES);
-                self.is_full |= !self.charge_block();
+                self.is_full |= self.charge.as_mut().is_some_and(|charge| !charge.begin_block(self.length));
             }
             self.tail.extend_from_slice(part);
             (self.length, chunk) = (self.length + part.len(), rest);
@@ -61,21 +42,10 @@ impl Buffer {
         self.is_full |= self.length > MAX_BUFFERED_BYTES;
     }
 
-    /// Charges for the tail. Returns whether the budget has room for it.
-    fn charge_block(&mut self) -> bool {
-        let Some(charge) = &mut self.charge else { return true };
-        if charge.set_for_buffer(SMALL_BYTES) {
-            return true;
-        }
-        let is_entitled = self.is_regular && self.length < REPEATABLE_BYTES;
-        let permit = is_entitled.then(|| charge.repeatable_block()).flatten();
-        permit.map(|permit| self.permits.push(permit)).is_some()
-    }
-
     fn close_block(&mut self) {
         let bytes = std::mem::take(&mut self.tail);
         self.blocks.push_back(match self.charge.as_mut().filter(|_| self.length > SMALL_BYTES) {
-            Some(charge) => Bytes::from_owner(Block { bytes, _charge: charge.take() }),
+            Some(charge) => charge.finish_block(bytes),
             None => bytes.into(),
         });
     }

@@ -66,11 +66,6 @@ const PEER_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// response, and common servers do so after two seconds or more.
 const APP_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time limits of a sidecar's ports: from the first byte of an HTTP/1 head to its end, and for a connection's first byte.
-/// The second exceeds [`PEER_IDLE_TIMEOUT`], because a pool may keep a connection that it has never used.
-pub(super) const HEAD_TIMEOUT: Duration = Duration::from_secs(20);
-pub(super) const SILENT_TIMEOUT: Duration = Duration::from_secs(60);
-
 /// Time for which a client may keep an upgraded connection open after the server has closed it.
 pub(super) const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(20);
 

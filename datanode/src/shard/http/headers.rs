@@ -51,7 +51,7 @@ pub fn members(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &s
 /// Returns whether another node has forwarded the request, which must then not be forwarded again.
 ///
 /// [`FORWARDED_BY`] counts only together with the node's entry in `Via`, because a caller may have copied it from
-/// another request. Nodes of earlier versions send no `Via`, so their requests may take a second hop.
+/// another request.
 pub fn is_forwarded(headers: &HeaderMap) -> bool {
     let Some(node_id) = headers.get(FORWARDED_BY).and_then(|id| id.to_str().ok()) else { return false };
     members(headers, VIA).any(|hop| hop.split_once(" metasrv-").is_some_and(|(_, id)| id == node_id))

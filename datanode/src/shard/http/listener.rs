@@ -28,9 +28,9 @@ use tonic::codegen::Service as _;
 use tonic::transport::server::Connected as _;
 
 use super::body::{Reading, Source};
-use super::budget::{Exchange, Farewell, Place, Room};
 use super::connection::socket::{Accepted, Stream};
 use super::connection::{self, Callers, LINGER_TIMEOUT, PROTOCOL, STREAM_END, Streams};
+use super::meter::{Admission, ExchangeMeter, Farewell, Place};
 use super::relay::marked_response;
 use super::stream::declared_length;
 use crate::shard::error::RETRY;
@@ -137,16 +137,15 @@ impl Routes {
     }
 }
 
-/// Serves a port until the future is dropped. Its connections then close once they are idle. With a `room`, each
-/// request has an `Arc<Exchange>` in its extensions.
+/// Serves a port until the future is dropped. Its connections then close once they are idle.
 pub async fn serve_port<F: Future<Output = Response> + Send + 'static>(
     Listener { tcp, tls, keyspace }: Listener,
     callers: Callers,
-    room: Option<Arc<Room>>,
+    room: Option<Arc<dyn Admission>>,
     respond: impl Fn(Request) -> F + Clone + Send + 'static,
 ) {
     let (settings, told) = (Arc::new(connection::server(callers)), log_refusals());
-    let highest = room.as_ref().map_or(RawFd::MAX, |room| room.highest);
+    let highest = room.as_ref().map_or(RawFd::MAX, |room| room.highest_descriptor());
     let (is_open, mut full_since) = (watch::Sender::new(()), None);
     let mut spawn = async move |stream: Box<dyn Stream>, peer: Peer, addr| {
         let place = match &room {
@@ -221,7 +220,7 @@ impl Refusal {
 async fn displaced(place: Option<&Place>) {
     match place {
         Some(place) if place.is_refused => sleep(REFUSAL_TIME).await,
-        Some(place) => place.account.end_signal.notified().await,
+        Some(place) => place.meter.end_signal().notified().await,
         None => std::future::pending().await,
     }
 }
@@ -245,8 +244,8 @@ impl Caller {
         mut is_open: watch::Receiver<()>,
         respond: impl Fn(Request) -> F + Clone + Send + 'static,
     ) {
-        let account = place.as_ref().map(|place| Arc::clone(&place.account));
-        let (socket, closer) = Accepted::new(stream, account.clone());
+        let meter = place.as_ref().map(|place| Arc::clone(&place.meter));
+        let (socket, closer) = Accepted::new(stream, meter.clone());
         let (ends_response, is_refused) =
             (Arc::clone(&socket.ends_response), place.as_ref().is_some_and(|place| place.is_refused));
         let should_end = Arc::new(Notify::new());
@@ -260,18 +259,21 @@ impl Caller {
             let refusal = is_refused.then(refuse_connection).or_else(|| self.refuse(&mut request));
             let ends_response = (request.version() == Version::HTTP_10).then(|| Arc::clone(&ends_response));
             let end = (request.version() == Version::HTTP_2).then(|| Arc::clone(&end));
-            let (respond, account) = (respond.clone(), account.clone());
+            let (respond, meter) = (respond.clone(), meter.clone());
             // hyper reads on before it polls the future. In HTTP/2, only that future knows its stream.
-            let begun =
-                account.as_ref().filter(|_| request.version() != Version::HTTP_2).map(|it| it.begin(None));
+            let begun = meter
+                .clone()
+                .filter(|_| request.version() != Version::HTTP_2)
+                .map(|it| it.begin_exchange(None));
             // An unboxed future would enlarge the task of each idle connection.
             Box::pin(async move {
-                let accounted = begun.or_else(|| Some(account?.begin(STREAM_END.try_with(Arc::clone).ok())));
+                let metered =
+                    begun.or_else(|| Some(meter?.begin_exchange(STREAM_END.try_with(Arc::clone).ok())));
                 let response = match refusal {
                     Some(refusal) => refusal,
-                    None => exchange(request, respond, accounted.as_ref(), ends_response).await,
+                    None => exchange(request, respond, metered.as_ref(), ends_response).await,
                 };
-                accounted.into_iter().for_each(|it| it.record_response(!response.status().is_server_error()));
+                metered.into_iter().for_each(|it| it.record_response(!response.status().is_server_error()));
                 if let Some(end) = end.filter(|_| response.extensions().get::<EndsConnection>().is_some()) {
                     end.notify_one();
                 }
@@ -296,15 +298,15 @@ impl Caller {
             ended = served => Some(ended.is_err()),
             () = &mut displaced => None,
         };
-        let account = place.as_ref().map(|place| &place.account);
-        let farewell = account.and_then(|account| account.farewell());
+        let meter = place.as_ref().map(|place| &place.meter);
+        let farewell = meter.and_then(|meter| meter.farewell());
         drop(connection);
         match (farewell, has_failed) {
             (Some(Farewell::Unavailable), _) => closer.close_with(UNAVAILABLE),
             (Some(Farewell::Timeout), _) => closer.close_with(TIMEOUT),
             (None, None) => {}
             (None, Some(has_failed)) => {
-                account.into_iter().for_each(|account| account.record_close());
+                meter.into_iter().for_each(|meter| meter.record_close());
                 // The client sees any failure as the end of its connection.
                 tokio::select! {
                     () = closer.close(has_failed) => {}
@@ -319,16 +321,16 @@ impl Caller {
 async fn exchange<F: Future<Output = Response>>(
     mut request: Request,
     respond: impl FnOnce(Request) -> F,
-    accounted: Option<&Arc<Exchange>>,
+    metered: Option<&Arc<dyn ExchangeMeter>>,
     ends_response: Option<Arc<AtomicBool>>,
 ) -> Response {
-    accounted.into_iter().for_each(|it| _ = request.extensions_mut().insert(Arc::clone(it)));
+    metered.into_iter().for_each(|it| Arc::clone(it).attach(request.extensions_mut()));
     let (version, waits_for_100) = (request.version(), request.headers().contains_key(EXPECT));
     let body = request.body_mut();
     let can_be_skipped = !waits_for_100 && body.size_hint().exact().is_some_and(|it| it <= SKIPPED_BYTES);
     let upload = (!body.is_end_stream()).then(|| {
         let mut source = Source::new(std::mem::take(body), version);
-        accounted.into_iter().for_each(|it| source.watch_sender(Arc::clone(it)));
+        metered.into_iter().for_each(|it| source.watch_sender(Arc::clone(it).begin_upload()));
         let (pipe, (is_read, dropped)) = (source.share(), oneshot::channel::<()>());
         *body = pipe.read_once(Reading { kept: Some(Box::new(is_read)), ..Reading::default() });
         (pipe, dropped)

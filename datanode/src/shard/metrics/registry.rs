@@ -1,6 +1,6 @@
 //! Records a node's metrics, and renders them in the text format of Prometheus.
 
-use std::sync::Mutex;
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use prometheus::core::Collector;
@@ -9,7 +9,6 @@ use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, IntGauge, Opts, Reg
 use tokio::time::Instant;
 
 use super::{Operation, ReloadCause};
-use crate::mutex::lock;
 use crate::shard::{Error, Node, Shard, Store as _};
 
 /// The label of each [`Operation`], in the order of its variants.
@@ -80,7 +79,7 @@ impl Metrics {
     /// Records an operation that has just ended.
     pub fn observe(&self, operation: Operation, began: Instant, error: Option<&Error>) {
         let seconds = began.elapsed().as_secs_f64();
-        if let Some(buffer) = &lock(&self.stripes[STRIPE.with(|index| *index)].0)[operation as usize] {
+        if let Some(buffer) = &self.stripes[STRIPE.with(|index| *index)].0.lock()[operation as usize] {
             buffer.observe(seconds);
         }
         error.into_iter().for_each(|error| self.count_error(operation, error));
@@ -106,7 +105,7 @@ impl Metrics {
     /// Renders the recorded metrics, the number of regions, and further gauges given by name, help and value.
     pub fn render(&self, regions: usize, gauges: &[(&str, &str, usize)]) -> String {
         for stripe in &self.stripes {
-            lock(&stripe.0).iter().flatten().for_each(LocalHistogram::flush);
+            stripe.0.lock().iter().flatten().for_each(LocalHistogram::flush);
         }
         let registry = Registry::new();
         let register = |metric: Box<dyn Collector>| registry.register(metric).expect(VALID);

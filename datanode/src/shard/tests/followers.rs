@@ -141,7 +141,7 @@ async fn a_former_owner_that_missed_a_whole_epoch_loads() {
     trio.metasrv.move_region(trio.region, 3).await.unwrap();
     let (server, epoch) = (&trio.nodes[0].shared.server, trio.metasrv.route(trio.region).unwrap().1);
     let range = server.region(trio.region).unwrap().range.clone();
-    server.open(trio.region, OpenOptions::candidate(epoch)).await.unwrap();
+    server.open(trio.region, OpenOptions::new(epoch)).await.unwrap();
     assert_eq!(server.follow(trio.region, epoch, Some(&range)).await, Ok(FollowOutcome::Current));
     let (_, copy) = server.copies.find(b"a").unwrap();
     assert_eq!((copy.view(epoch, b"a", |state| state.get("a")), trio.loads()[0]), (Some(2), 2));

@@ -4,9 +4,10 @@ mod change_log;
 mod serials;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::sleep;
 
 use self::change_log::Log;
@@ -95,11 +96,11 @@ impl Memory {
     }
 
     pub fn backup(&self) -> Database {
-        self.database.lock().unwrap().clone()
+        self.database.lock().clone()
     }
 
     pub fn restore(&self, backup: Database) {
-        *self.database.lock().unwrap() = backup;
+        *self.database.lock() = backup;
     }
 
     /// Returns another connection to the same database.
@@ -108,11 +109,11 @@ impl Memory {
     }
 
     pub fn link(&self) -> MutexGuard<'_, Link> {
-        self.link.lock().unwrap()
+        self.link.lock()
     }
 
     pub fn row(&self, key: &str) -> u64 {
-        self.database.lock().unwrap().rows.get(key.as_bytes()).copied().unwrap_or(0)
+        self.database.lock().rows.get(key.as_bytes()).copied().unwrap_or(0)
     }
 
     fn database(&self) -> Result<MutexGuard<'_, Database>> {
@@ -122,7 +123,7 @@ impl Memory {
         if self.link().is_down {
             Err(Error::Retry("the link is down".to_owned()))
         } else {
-            Ok(self.database.lock().unwrap())
+            Ok(self.database.lock())
         }
     }
 }
@@ -174,7 +175,7 @@ impl Store for Memory {
                 log.append(change);
             }
             database.regions.insert(tx.claim.region, (owner, commits + 1));
-            database.rows.extend(tx.writes.into_inner().unwrap());
+            database.rows.extend(tx.writes.into_inner());
         }
         link.lose_commit.map_or(Ok(()), |_| Err(Error::Unknown("the answer was lost".to_owned())))
     }
@@ -222,7 +223,7 @@ impl Tx {
     }
 
     pub fn set(&self, place: &[u8], value: u64) {
-        self.writes.lock().unwrap().push((place.to_vec(), value));
+        self.writes.lock().push((place.to_vec(), value));
     }
 
     fn rows(&self, keys: &KeyRange) -> Result<Vec<(String, u64)>> {

@@ -1,9 +1,9 @@
 //! The follower checks of the contract test: a correct server passes, and each flaw is found.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 
 use super::*;
 use crate::fencing::{self, Failure, ServerConnection, TestOptions, TestedServer, Violation};
@@ -33,15 +33,15 @@ struct TableServer {
 
 impl TableServer {
     fn stored(&self, region: RegionId) -> (Epoch, u64, Pairs) {
-        self.table.lock().unwrap().get(&region).cloned().unwrap_or_default()
+        self.table.lock().get(&region).cloned().unwrap_or_default()
     }
 
     fn show(&self, region: RegionId, pairs: Pairs) {
-        self.copies.lock().unwrap().insert(region, pairs);
+        self.copies.lock().insert(region, pairs);
     }
 
     fn raise(&self, region: RegionId, epoch: Epoch) -> Result<(), RegionError> {
-        let mut table = self.table.lock().unwrap();
+        let mut table = self.table.lock();
         let (newest, owner, _) = table.entry(region).or_default();
         if epoch < *newest || (epoch == *newest && *owner != self.process) {
             return Err(RegionError::fenced(*newest));
@@ -53,19 +53,17 @@ impl TableServer {
 
 #[async_trait]
 impl RegionServer for TableServer {
-    async fn open(&self, region: RegionId, options: OpenOptions) -> Result<(), RegionError> {
-        if options.kind == OpenAs::Leader {
-            self.raise(region, options.epoch)?;
-        }
+    async fn open(&self, region: RegionId, _: crate::OpenOptions) -> Result<(), RegionError> {
         self.show(region, self.stored(region).2);
         Ok(())
     }
 
-    async fn upgrade(&self, region: RegionId, epoch: Epoch) -> Result<(), RegionError> {
-        match self.flaw {
-            Some(Flaw::PromotesWithoutReading) => self.raise(region, epoch),
-            _ => self.open(region, OpenOptions::leader(epoch)).await,
+    async fn open_for_writing(&self, request: &crate::OpenRequest) -> Result<(), RegionError> {
+        self.raise(request.region, request.epoch)?;
+        if !(request.is_upgrade && matches!(self.flaw, Some(Flaw::PromotesWithoutReading))) {
+            self.show(request.region, self.stored(request.region).2);
         }
+        Ok(())
     }
 
     async fn close(&self, _: RegionId) -> Result<(), RegionError> {
@@ -104,7 +102,7 @@ impl Following for TableServer {
             Some(Flaw::FollowsNothing) => return Ok(FollowOutcome::Current),
             Some(Flaw::ShowsBeforeChecking) => self.show(region, pairs.clone()),
             Some(Flaw::KeepsRefusedWrites) => {
-                pairs.extend(self.refused.lock().unwrap().remove(&region).unwrap_or_default())
+                pairs.extend(self.refused.lock().remove(&region).unwrap_or_default())
             }
             _ => {}
         }
@@ -119,10 +117,10 @@ impl Following for TableServer {
 #[async_trait]
 impl TestedServer for TableServer {
     async fn put(&self, region: RegionId, epoch: Epoch, pairs: Pairs) -> Result<(), Failure> {
-        let mut table = self.table.lock().unwrap();
+        let mut table = self.table.lock();
         let (newest, owner, stored) = table.entry(region).or_default();
         if (*newest, *owner) != (epoch, self.process) {
-            self.refused.lock().unwrap().insert(region, pairs);
+            self.refused.lock().insert(region, pairs);
             return Err(Failure::Refused { newest: *newest });
         }
         stored.extend(pairs);
@@ -131,7 +129,7 @@ impl TestedServer for TableServer {
     }
 
     async fn scan(&self, region: RegionId) -> Result<Pairs, Failure> {
-        Ok(self.copies.lock().unwrap()[&region].clone())
+        Ok(self.copies.lock()[&region].clone())
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Mutex, MutexGuard};
 
 use async_trait::async_trait;
 use metasrv_client::tls::dial::{Connection, Dialer, Network};
@@ -16,6 +15,7 @@ use metasrv_proto::meta::mailbox_message::Payload;
 use metasrv_proto::meta::{
     AskLeaderRequest, AskLeaderResponse, HeartbeatRequest, HeartbeatResponse, MailboxMessage, Peer,
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -95,14 +95,14 @@ impl Heartbeat for Leader {
     ) -> Result<Response<Self::HeartbeatStream>, Status> {
         let (responses, sent) = mpsc::channel(1_024);
         let (leader, mut requests) = (self.clone(), request.into_inner());
-        let mut state = self.0.lock().unwrap();
+        let mut state = self.0.lock();
         if state.is_down {
             return Err(Status::unavailable("the leader is down"));
         }
         state.stream = Some(responses.clone());
         tokio::spawn(async move {
             while let Ok(Some(request)) = requests.message().await {
-                let _ = responses.try_send(Ok(leader.0.lock().unwrap().handle(request)));
+                let _ = responses.try_send(Ok(leader.0.lock().handle(request)));
             }
         });
         Ok(Response::new(ReceiverStream::new(sent)))
@@ -161,11 +161,9 @@ impl Rig {
         let (network, accepted) = mpsc::channel(16);
         let serving = tonic::transport::Server::builder().add_service(HeartbeatServer::new(leader.clone()));
         tokio::spawn(serving.serve_with_incoming(ReceiverStream::new(accepted)));
-        let dialer = Dialer::over(Arc::new(InMemory(network)));
-        let client = MetaClient::try_new(MetaClientConfig {
-            dialer,
-            ..MetaClientConfig::new([ADDR], Role::Datanode, 7)
-        });
+        let mut config = MetaClientConfig::new([ADDR], Role::Datanode, 7);
+        config.dialer = Dialer::over(Arc::new(InMemory(network)));
+        let client = MetaClient::try_new(config);
         let options = HeartbeatTaskOptions::new(client.unwrap(), "10.0.0.7:4001", server.clone());
         let task = HeartbeatTask::with_clock(options, Arc::new(TokioClock(Instant::now()))).unwrap();
         task.start();
@@ -178,7 +176,7 @@ impl Rig {
     }
 
     pub fn leader(&self) -> MutexGuard<'_, LeaderState> {
-        self.leader.0.lock().unwrap()
+        self.leader.0.lock()
     }
 
     /// Returns the state of the follower of [`REGION`] on the datanode.
@@ -192,8 +190,8 @@ impl Rig {
     }
 
     /// Returns how [`REGION`] appears in the region set.
-    pub fn held(&self) -> Option<OpenOptions> {
-        self.keeper().region(REGION).map(|open| open.options())
+    pub fn held(&self) -> Option<OpenMode> {
+        self.keeper().region(REGION).map(|open| open.mode())
     }
 
     /// Sends an instruction, and returns its id.
@@ -245,7 +243,7 @@ impl LeaderState {
 impl Drop for Rig {
     fn drop(&mut self) {
         if !std::thread::panicking() {
-            assert_eq!(*self.server.overlaps.lock().unwrap(), [""; 0]);
+            assert_eq!(*self.server.overlaps.lock(), [""; 0]);
         }
     }
 }

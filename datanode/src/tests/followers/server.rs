@@ -1,9 +1,9 @@
 //! A region server that can follow, records its calls, and has no data.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard};
 
 use async_trait::async_trait;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::*;
 use crate::{Abilities, Following, RegionRole, RegionServer, RegionStat, Storage};
@@ -52,18 +52,18 @@ struct Running<'a>(&'a CopyServer, RegionId);
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        self.0.busy.lock().unwrap().remove(&self.1);
+        self.0.busy.lock().remove(&self.1);
     }
 }
 
 impl CopyServer {
     pub fn script(&self) -> MutexGuard<'_, Script> {
-        self.script.lock().unwrap()
+        self.script.lock()
     }
 
     /// Returns and forgets the recorded calls.
     pub fn take(&self) -> Vec<String> {
-        std::mem::take(&mut self.calls.lock().unwrap())
+        std::mem::take(&mut self.calls.lock())
     }
 
     /// Like [`Self::take`], without the calls of `follow`.
@@ -72,10 +72,10 @@ impl CopyServer {
     }
 
     async fn call(&self, region: RegionId, call: String, time: impl Fn(&Script) -> Duration) {
-        if !self.busy.lock().unwrap().insert(region) {
-            self.overlaps.lock().unwrap().push(call.clone());
+        if !self.busy.lock().insert(region) {
+            self.overlaps.lock().push(call.clone());
         }
-        self.calls.lock().unwrap().push(call);
+        self.calls.lock().push(call);
         let (_running, time) = (Running(self, region), time(&self.script()));
         if !time.is_zero() {
             sleep(time).await;
@@ -85,25 +85,29 @@ impl CopyServer {
 
 #[async_trait]
 impl RegionServer for CopyServer {
-    async fn open(
-        &self,
-        region: RegionId,
-        OpenOptions { epoch, kind }: OpenOptions,
-    ) -> Result<(), RegionError> {
-        if kind == OpenAs::Leader {
-            self.call(region, format!("open {region}@{epoch}"), |script| script.open_time).await;
-            return Ok(());
-        }
-        self.call(region, format!("load {region}@{epoch}"), |script| script.load_time).await;
+    async fn open(&self, region: RegionId, options: crate::OpenOptions) -> Result<(), RegionError> {
+        self.call(region, format!("load {region}@{}", options.epoch), |script| script.load_time).await;
         self.script().load_result.clone()
     }
 
-    async fn upgrade(&self, region: RegionId, epoch: Epoch) -> Result<(), RegionError> {
-        self.call(region, format!("upgrade {region}@{epoch}"), |script| script.open_time).await;
+    async fn open_for_writing(&self, request: &crate::OpenRequest) -> Result<(), RegionError> {
+        let (region, epoch) = (request.region, request.epoch);
+        let call = if request.is_upgrade { "upgrade" } else { "open" };
+        self.call(region, format!("{call} {region}@{epoch}"), |script| script.open_time).await;
+        if let Some(source) = request.take_over.as_ref().filter(|_| self.script().fences) {
+            self.call(source.from, format!("open {}@{}", source.from, source.epoch), |script| {
+                script.open_time
+            })
+            .await;
+        }
         Ok(())
     }
 
-    async fn catch_up(&self, region: RegionId, position: u64) -> Result<u64, RegionError> {
+    async fn read_up_to(
+        &self,
+        region: RegionId,
+        position: Option<crate::Position>,
+    ) -> Result<Option<crate::Position>, RegionError> {
         self.call(region, format!("catch up {region}"), |_| MILLI).await;
         Ok(position)
     }

@@ -3,8 +3,8 @@
 use super::*;
 use crate::NotWritable;
 
-const LEADER_6: Option<OpenOptions> = Some(OpenOptions { epoch: Epoch(6), kind: OpenAs::Leader });
-const CANDIDATE_5: Option<OpenOptions> = Some(OpenOptions { epoch: Epoch(5), kind: OpenAs::Candidate });
+const LEADER_6: Option<OpenMode> = Some(OpenMode { epoch: Epoch(6), kind: OpenAs::Writer });
+const CANDIDATE_5: Option<OpenMode> = Some(OpenMode { epoch: Epoch(5), kind: OpenAs::Candidate });
 
 #[tokio::test(start_paused = true)]
 async fn a_promotion_voids_guards_and_cancels_a_running_follow() {
@@ -84,7 +84,7 @@ async fn late_instructions_leave_a_promoted_region_alone() {
 async fn a_follower_is_a_candidate_at_once_and_keeps_following() {
     let rig = Rig::following().await;
     rig.run(open_candidate(RegionTarget { range: Some(range("", "m")), ..target(1, 6) })).await;
-    assert_eq!(rig.held(), Some(OpenOptions::candidate(Epoch(6))));
+    assert_eq!(rig.held(), Some(OpenMode::candidate(Epoch(6))));
     let guard = rig.keeper().follower_guard(REGION, Some(b"z"), SECOND).await.unwrap();
     assert_eq!((guard.epoch(), guard.range()), (Epoch(5), None), "only FollowRegions changes them");
     rig.run(catch_up(target(1, 6))).await;

@@ -25,6 +25,8 @@ pub(super) fn read(
     let table = text.parse::<toml::Table>().map_err(|error| {
         let hint = if text.contains(['“', '”', '„']) {
             "\nReplace the typographic quotes with straight quotes: \"…\""
+        } else if text.contains('\u{a0}') {
+            "\nReplace the non-breaking spaces with plain spaces"
         } else {
             ""
         };

@@ -34,9 +34,10 @@ impl EtcdLogin {
 }
 
 fn read_password(path: &Path) -> Result<String, String> {
-    let text = std::fs::read_to_string(path)
-        .map_err(|error| format!("file {} cannot be read: {error}", path.display()))?;
-    let password = text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
+    let bytes =
+        std::fs::read(path).map_err(|error| format!("file {} cannot be read: {error}", path.display()))?;
+    let text = metasrv_settings::decode(&bytes).map_err(|why| format!("file {} {why}", path.display()))?;
+    let password = text.trim_end_matches(['\r', '\n']);
     if password.is_empty() {
         return Err(format!("file {} is empty: write the password into it", path.display()));
     }

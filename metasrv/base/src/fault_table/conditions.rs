@@ -102,11 +102,6 @@ kinds! {
     DuplicateReplicaName = "duplicate_replica_name" Warning
         "two replicas use the same name or address"
         "Restart one of the two replicas with its own --name and --advertise-addr.";
-    /// Fencing mode is on, but a replica is too old to support fencing mode. That replica could become the
-    /// leader.
-    ReplicaTooOld = "replica_too_old" Warning
-        "replica is too old for fencing mode"
-        "Upgrade or stop the older replica, or switch fencing mode off before that replica leads.";
     /// A replica cannot be reached at its advertised address.
     UnreachableAddress = "unreachable_address" Bad
         "replica is unreachable at its advertised address"
@@ -216,11 +211,6 @@ kinds! {
     FollowersMissing = "followers_missing" Warning
         "regions have fewer warm followers than wanted"
         "Start the datanodes that are down, or add a datanode that uses the regions' storage.";
-    /// Followers (read-only copies of regions) are configured, but a replica is too old to support followers.
-    /// That replica could become the leader.
-    FollowersUnsupported = "followers_unsupported" Warning
-        "replica is too old for followers"
-        "Upgrade or stop the older replica. While that replica leads, datanodes close their followers.";
     /// Fencing mode is on, but some datanodes still stop writing when their leases expire.
     LeaseBoundDatanodes = "lease_bound_datanodes" Warning
         "datanodes depend on leases although fencing mode is on"

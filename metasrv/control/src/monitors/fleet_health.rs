@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use metasrv_core::detector::{Health, SilenceClock};
 use metasrv_core::failover_brake::{BrakeDecision, PauseReason};
-use metasrv_core::guard::Safeguard;
+use metasrv_core::guard::Rule;
 use metasrv_core::id::NodeKey;
 use metasrv_core::pool::{Census, PoolKey};
 use metasrv_core::time::BootTime;
@@ -92,7 +92,7 @@ impl FleetMonitor {
             let is_recent = matches!(health, Health::Lost { .. })
                 && (has_regions || earlier_losses.contains(entry.key()))
                 && presence::silence(&cx.leader, &entry, now) < listening.lease()
-                && Safeguard::RecentLossesCount.is_enabled();
+                && Rule::RecentLossesCount.is_enabled();
             self.recent_losses.extend(is_recent.then_some(*entry.key()));
             let is_doubted = matches!(health, Health::Alive) && is_doubted(&entry, &listening, now);
             if (is_doubted || !matches!(health, Health::Alive)) && (has_regions || is_recent) {
@@ -245,7 +245,7 @@ impl FleetMonitor {
 /// Returns whether a datanode may have failed a moment ago.
 fn is_doubted(node: &Node, listening: &SilenceClock, now: BootTime) -> bool {
     node.liveness.heartbeats().is_some_and(|heard| !heard.has_stream() || heard.is_overdue(listening, now))
-        && Safeguard::TargetIsHeard.is_enabled()
+        && Rule::TargetIsHeard.is_enabled()
 }
 
 /// Returns whether a datanode's silence has a known cause: its process has ended or is shutting down, or its

@@ -220,7 +220,7 @@ impl FollowerMonitor {
         (self.settled, self.unrouted) = (is_settled.then_some(inputs), unrouted);
         self.avoided.extend(abandoned.into_iter().map(|copy| (copy, now + FAILED_COPY_BACKOFF)));
         cx.followers.stranded = stranded;
-        cx.leader.followers().placements().set_leaderless(leaderless);
+        cx.leader.followers().placements().set_writerless(leaderless);
         self.warning.update(&cx.leader, census, now);
         self.instructor.send(cx, differences, now);
         self.is_busy = !changes.is_empty() && now >= self.retry_timer.until();

@@ -31,7 +31,7 @@ use std::time::{Duration, SystemTime};
 
 use metasrv_base::peer::{PeerConnector, is_invalid_certificate, server_expiry};
 use metasrv_core::detector::SilenceClock;
-use metasrv_core::guard::Safeguard;
+use metasrv_core::guard::Rule;
 use metasrv_core::id::{Incarnation, NodeKey};
 use metasrv_core::time::BootTime;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -108,7 +108,7 @@ impl ProbeStart {
     fn is_late(self, leader: &Leader, now: BootTime) -> bool {
         let listened = leader.nodes().silence_clock().elapsed(now).saturating_sub(self.1);
         (leader.pacing().is_shedding() || listened < now.since(self.0))
-            && Safeguard::LateProbeIsNoEvidence.is_enabled()
+            && Rule::LateProbeIsNoEvidence.is_enabled()
     }
 }
 

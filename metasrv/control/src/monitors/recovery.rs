@@ -33,7 +33,7 @@ use metasrv_base::conditions::Kind;
 use metasrv_base::event_kind::EventKind;
 use metasrv_base::format::{format_count, format_list};
 use metasrv_core::catalog::Index;
-use metasrv_core::guard::{Rule, Safeguard, enabled};
+use metasrv_core::guard::Rule;
 use metasrv_core::id::{Epoch, NodeKey, RegionId};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{ConfirmRestoreRequest, ConfirmRestoreResponse, RecoveryRecord, StuckRegion};
@@ -280,7 +280,7 @@ impl StorageComparison<'_> {
                 name_keyspaces(&listing, &catalog, &orphans),
             ));
         }
-        if fences && enabled(Rule::RestoreFencesRegions) {
+        if fences && Rule::RestoreFencesRegions.is_enabled() {
             let orphans = orphans.into_iter().filter(|id| is_new && !reroute::is_routed(leader, *id));
             let regions: Vec<RegionId> = ended.into_iter().chain(orphans).collect();
             let failed = storage_calls::fence(leader, mailbox, &node, &regions, outcome.next_epoch()).await?;
@@ -304,7 +304,7 @@ impl StorageComparison<'_> {
     }
 
     async fn hold(&self, routes: Vec<(MarkedRoute, String)>, epoch: Epoch) -> Result<(), String> {
-        let done = match Safeguard::UncheckedRoutesAreHeld.is_enabled() {
+        let done = match Rule::UncheckedRoutesAreHeld.is_enabled() {
             true => reshape::hold(self.leader, routes, epoch).await,
             false => {
                 let routes = routes.into_iter().map(|(route, _)| route).collect();

@@ -98,7 +98,7 @@ pub struct DrainRun {
     failed_targets: BTreeSet<NodeId>,
     /// The datanode is lost and still has regions.
     is_node_lost: bool,
-    /// The datanode leads no region, and its followers are being replaced.
+    /// The datanode owns no region, and its followers are being replaced.
     is_replacing_followers: bool,
 }
 

@@ -5,7 +5,7 @@
 //! | `migration_begun` | the first record | region, both datanodes, current epoch, reason |
 //! | `region_migrated` | the route change | region, both datanodes, new epoch |
 //! | `region_epoch_raised` | the route change of a rollback | region, its datanode, new epoch, reason |
-//! | `migration_done` | the record's deletion | region, both datanodes, and a reason if the target does not lead the region |
+//! | `migration_done` | the record's deletion | region, both datanodes, and a reason if the target does not own the region |
 //! | `migration_undone` | the record's deletion | region, both datanodes, reason |
 //! | `drain_begun` | the first record | datanode, reason |
 //! | `drain_done`, `drain_cancelled` | the record's deletion | datanode, reason |

@@ -19,7 +19,7 @@ pub use targets::TargetChooser;
 
 use metasrv_core::id::{NodeId, NodeKey, RegionId};
 use metasrv_core::procedure::instruction::{
-    HeldAs, NodeView, OpenRegion, Presence, RegionLeader, Reply as InstructionAnswer,
+    HeldAs, NodeView, OpenRegion, Presence, RegionWriter, Reply as InstructionAnswer,
 };
 use metasrv_core::procedure::migrate::{
     Attempt, CannotCancel, End, Migrating, Migration, MigrationTimeouts, Next, Observed, RollbackReason,
@@ -57,7 +57,7 @@ pub struct MigrationRun {
     replies: Vec<InstructionAnswer>,
     /// The error of the last instruction that failed.
     last_error: Option<String>,
-    /// The route is committed, but the migration ends before the target leads the region.
+    /// The route is committed, but the migration ends before the target owns the region.
     upgrade_failed: bool,
     /// Grants to the source are withheld.
     withheld: bool,
@@ -353,7 +353,7 @@ impl MigrationRun {
             cx.claims.end_gap(self.initial.cluster, &[next.from, next.to], gap, now);
         }
         if self.stored().state == State::Upgrading {
-            let leads = OpenRegion { role: HeldAs::Leader, epoch: next.epoch.next() };
+            let leads = OpenRegion { role: HeldAs::Writer, epoch: next.epoch.next() };
             self.upgrade_failed = seen.to.report.and_then(|report| report.held) != Some(leads);
         }
         self.work.advance(next, now);
@@ -417,14 +417,14 @@ impl MigrationRun {
 
     /// Returns the region's route. Checks the source and the target first, to avoid a search of all
     /// datanodes.
-    fn route(&self, leader: &Leader) -> Option<RegionLeader> {
+    fn route(&self, leader: &Leader) -> Option<RegionWriter> {
         let region = self.region();
         let route_on = |node: NodeKey| {
             let entry = leader.nodes().get(&node)?;
-            entry.regions.get(&region).map(|found| RegionLeader { node: node.id, epoch: found.epoch })
+            entry.regions.get(&region).map(|found| RegionWriter { node: node.id, epoch: found.epoch })
         };
         let elsewhere =
-            || leader.nodes().route_of(region).map(|(node, epoch)| RegionLeader { node: node.id, epoch });
+            || leader.nodes().route_of(region).map(|(node, epoch)| RegionWriter { node: node.id, epoch });
         route_on(self.from()).or_else(|| route_on(self.to())).or_else(elsewhere)
     }
 

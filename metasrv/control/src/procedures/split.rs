@@ -177,7 +177,7 @@ async fn query_split_key(
                  the sidecar, or choose a split key with --at"
             )))
         }
-        // Older datanodes may reply with a key where a hash is needed, or with a key that is too long for a
+        // Datanodes without the SDK may reply with a key where a hash is needed, or with a key that is too long for a
         // bound.
         Some(outcome)
             if !outcome.bound.is_empty() && piece.range.hashed && outcome.bound.len() != HASH_BYTES =>

@@ -136,7 +136,7 @@ impl LoadSharding {
             let decisions =
                 survey.with_input(&view.keyspaces, cluster, members, failures, |input, constraints| {
                     match is_round {
-                        true => rules.round_within(input, constraints, time),
+                        true => rules.round(input, constraints, time),
                         false => rules::Advice {
                             steps: rules.more_moves(input, constraints, time),
                             ..Default::default()

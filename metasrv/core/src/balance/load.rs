@@ -9,8 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::fleet::{Measure, Mobility, Region};
 use super::layout::{Layout, Tally, Targets};
 use super::moves::MoveReason;
-use crate::guard::Rule;
-use crate::guard::switch::holds;
+use crate::guard::{Rule, holds};
 use crate::share::{MILLION, scaled};
 
 /// Factor between a load in units per second and a weighted load. Equals the default keyspace weight.

@@ -17,7 +17,7 @@ fn tick_until(listening: &mut SilenceClock, from: u64, to: u64) {
     let mut now = from;
     while now < to {
         now = to.min(now + 100);
-        assert_eq!(listening.tick(at(now)), None);
+        assert_eq!(listening.tick(false, at(now)), None);
     }
 }
 
@@ -128,7 +128,7 @@ fn a_stall_does_not_count_and_what_was_counted_before_it_stays() {
     let (mut listening, node) = punctual();
     tick_until(&mut listening, 15_000, 19_700);
     assert_eq!(
-        listening.tick(at(60_000)),
+        listening.tick(false, at(60_000)),
         Some(Stall { ended_at: at(60_000), late: at(60_000).since(at(19_900)) })
     );
     assert_eq!(node.silence(&listening, at(60_000)), Duration::from_millis(4_900), "4.7 s, and the bound");
@@ -148,10 +148,10 @@ fn during_a_stall_the_clock_stands_still() {
 #[test]
 fn a_turn_at_its_bound_is_no_stall() {
     let mut listening = SilenceClock::new(LEASE, BOUND, at(0));
-    assert_eq!(listening.tick(at(200)), None);
+    assert_eq!(listening.tick(false, at(200)), None);
     let late = Duration::from_millis(1);
-    assert_eq!(listening.tick(at(401)), Some(Stall { ended_at: at(401), late }));
-    assert_eq!(listening.tick(at(300)), None, "a clock that seems to step back is no stall");
+    assert_eq!(listening.tick(false, at(401)), Some(Stall { ended_at: at(401), late }));
+    assert_eq!(listening.tick(false, at(300)), None, "a clock that seems to step back is no stall");
     assert_eq!(listening.elapsed(at(401)), Duration::from_millis(400));
 }
 
@@ -259,7 +259,7 @@ proptest! {
             let until = now + awake;
             while now < until {
                 now = until.min(now + 100);
-                listening.tick(at(now));
+                listening.tick(false, at(now));
                 prop_assert_ne!(health(node.judge(&listening, at(now))), "lost");
                 if now >= beat_at {
                     node.arrived(INTERVAL, &listening, at(now));
@@ -285,7 +285,7 @@ proptest! {
                 node.arrived(INTERVAL, &listening, at(now));
                 heard = now;
             }
-            listening.tick(at(now));
+            listening.tick(false, at(now));
             if let Health::Lost { since } = node.judge(&listening, at(now)) {
                 prop_assert!(now - heard >= 5_000);
                 prop_assert_eq!(since, at(heard));

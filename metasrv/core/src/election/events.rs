@@ -84,12 +84,6 @@ impl KeySeen {
     pub fn from_revision(fence: &Fence, create_revision: Option<i64>) -> KeySeen {
         if create_revision == Some(fence.create_revision) { KeySeen::Ours } else { KeySeen::NotOurs }
     }
-
-    /// The former name of [`Self::from_revision`], kept for programs written against a released version.
-    #[doc(hidden)]
-    pub fn of(fence: &Fence, create_revision: Option<i64>) -> KeySeen {
-        Self::from_revision(fence, create_revision)
-    }
 }
 
 /// The kind of request to give up leadership or candidacy.

@@ -11,8 +11,7 @@
 use std::time::Duration;
 
 use super::events::{Attempt, Effect, LeaseId, Vitals};
-use crate::guard::Rule;
-use crate::guard::switch::holds;
+use crate::guard::{Rule, holds};
 use crate::time::BootTime;
 
 /// Interval at which an idle candidate rechecks its self-probe result. Equal to the interval between probes.

@@ -21,7 +21,7 @@ pub struct ElectionSnapshot {
     /// Sequence number of the current election attempt.
     pub attempt: u64,
     /// Current phase of the election.
-    pub stands: Stands,
+    pub stands: PhaseSnapshot,
     ttl: Duration,
     next_call_at: BootTime,
     proved_at: Option<BootTime>,
@@ -62,55 +62,59 @@ pub enum PhaseSnapshot {
     Stopped,
 }
 
-impl Seen {
+impl ElectionSnapshot {
     /// Returns the snapshot after `by` has elapsed, by moving all timestamps back. Past events are clamped to
     /// `oldest`, and deadlines to `now`.
-    pub fn aged(self, by: Duration, oldest: BootTime, now: BootTime) -> Seen {
+    pub fn aged(self, by: Duration, oldest: BootTime, now: BootTime) -> ElectionSnapshot {
         let past = |at: BootTime| at.before(by).max(oldest);
         let due = |at: BootTime| if at == BootTime::MAX { at } else { at.before(by).max(now) };
         let stands = match self.stands {
-            Stands::Idle { retry_at } => Stands::Idle { retry_at: due(retry_at) },
-            Stands::Granting { asked_at } => Stands::Granting { asked_at: past(asked_at) },
-            Stands::Campaigning { lease, kept_alive } => {
-                Stands::Campaigning { lease, kept_alive: past(kept_alive) }
+            PhaseSnapshot::Idle { retry_at } => PhaseSnapshot::Idle { retry_at: due(retry_at) },
+            PhaseSnapshot::Granting { asked_at } => PhaseSnapshot::Granting { asked_at: past(asked_at) },
+            PhaseSnapshot::Campaigning { lease, kept_alive } => {
+                PhaseSnapshot::Campaigning { lease, kept_alive: past(kept_alive) }
             }
-            Stands::ReadingBack { lease, fence, kept_alive } => {
-                Stands::ReadingBack { lease, fence, kept_alive: past(kept_alive) }
+            PhaseSnapshot::ReadingBack { lease, fence, kept_alive } => {
+                PhaseSnapshot::ReadingBack { lease, fence, kept_alive: past(kept_alive) }
             }
-            Stands::Serving { lease, fence, until, kept_alive, read, leads, hands_over } => Stands::Serving {
-                lease,
-                fence,
-                until: if until == BootTime::ZERO { until } else { due(until) },
-                kept_alive: past(kept_alive),
-                read: past(read),
-                leads,
-                hands_over,
-            },
-            Stands::Stopped => Stands::Stopped,
+            PhaseSnapshot::Serving { lease, fence, until, kept_alive, read, leads, hands_over } => {
+                PhaseSnapshot::Serving {
+                    lease,
+                    fence,
+                    until: if until == BootTime::ZERO { until } else { due(until) },
+                    kept_alive: past(kept_alive),
+                    read: past(read),
+                    leads,
+                    hands_over,
+                }
+            }
+            PhaseSnapshot::Stopped => PhaseSnapshot::Stopped,
         };
         let (proved_at, unproved_since) = (self.proved_at.map(past), past(self.unproved_since));
-        Seen { stands, next_call_at: due(self.next_call_at), proved_at, unproved_since, ..self }
+        ElectionSnapshot { stands, next_call_at: due(self.next_call_at), proved_at, unproved_since, ..self }
     }
 
     /// Returns whether the replica acts as leader at `now`.
     pub fn leads(&self, now: BootTime) -> bool {
-        matches!(self.stands, Stands::Serving { until, leads: true, .. } if now < until)
+        matches!(self.stands, PhaseSnapshot::Serving { until, leads: true, .. } if now < until)
     }
 }
 
 impl Election {
     /// Returns a snapshot of the election's current state.
-    pub fn snapshot(&self) -> Seen {
+    pub fn snapshot(&self) -> ElectionSnapshot {
         let stands = match &self.phase {
-            Phase::Idle { retry_at } => Stands::Idle { retry_at: *retry_at },
-            Phase::Granting { asked_at } => Stands::Granting { asked_at: *asked_at },
+            Phase::Idle { retry_at } => PhaseSnapshot::Idle { retry_at: *retry_at },
+            Phase::Granting { asked_at } => PhaseSnapshot::Granting { asked_at: *asked_at },
             Phase::Campaigning { lease, kept_alive } => {
-                Stands::Campaigning { lease: lease.0, kept_alive: *kept_alive }
+                PhaseSnapshot::Campaigning { lease: lease.0, kept_alive: *kept_alive }
             }
-            Phase::ReadingBack { lease, fence, kept_alive } => {
-                Stands::ReadingBack { lease: lease.0, fence: fence.create_revision, kept_alive: *kept_alive }
-            }
-            Phase::Serving { lease, fence, leadership, evidence, serving } => Stands::Serving {
+            Phase::ReadingBack { lease, fence, kept_alive } => PhaseSnapshot::ReadingBack {
+                lease: lease.0,
+                fence: fence.create_revision,
+                kept_alive: *kept_alive,
+            },
+            Phase::Serving { lease, fence, leadership, evidence, serving } => PhaseSnapshot::Serving {
                 lease: lease.0,
                 fence: fence.create_revision,
                 until: leadership.until(),
@@ -119,42 +123,39 @@ impl Election {
                 leads: *serving != Serving::Raising,
                 hands_over: matches!(serving, Serving::HandingOver(_)),
             },
-            Phase::Stopped => Stands::Stopped,
+            Phase::Stopped => PhaseSnapshot::Stopped,
         };
         let Vitals { proved_at, rivals } = self.fitness.vitals();
         let (attempt, ttl, next_call_at) = (self.attempt.0, self.ttl, self.next_call_at);
         let unproved_since = self.fitness.unproved_since();
-        Seen { attempt, stands, ttl, next_call_at, proved_at, unproved_since, rivals }
-    }
-
-    #[doc(hidden)]
-    pub fn seen(&self) -> Seen {
-        self.snapshot()
+        ElectionSnapshot { attempt, stands, ttl, next_call_at, proved_at, unproved_since, rivals }
     }
 
     /// Rebuilds an election from a snapshot. A hand-over in progress is restored as [`Leave::Transfer`].
-    pub fn from_snapshot(seen: &Seen, timing: Timing) -> Election {
+    pub fn from_snapshot(seen: &ElectionSnapshot, timing: Timing) -> Election {
         let phase = match seen.stands {
-            Stands::Idle { retry_at } => Phase::Idle { retry_at },
-            Stands::Granting { asked_at } => Phase::Granting { asked_at },
-            Stands::Campaigning { lease, kept_alive } => {
+            PhaseSnapshot::Idle { retry_at } => Phase::Idle { retry_at },
+            PhaseSnapshot::Granting { asked_at } => Phase::Granting { asked_at },
+            PhaseSnapshot::Campaigning { lease, kept_alive } => {
                 Phase::Campaigning { lease: LeaseId(lease), kept_alive }
             }
-            Stands::ReadingBack { lease, fence, kept_alive } => {
+            PhaseSnapshot::ReadingBack { lease, fence, kept_alive } => {
                 Phase::ReadingBack { lease: LeaseId(lease), fence: fence_of(fence), kept_alive }
             }
-            Stands::Serving { lease, fence, until, kept_alive, read, leads, hands_over } => Phase::Serving {
-                lease: LeaseId(lease),
-                fence: fence_of(fence),
-                leadership: Arc::new(leadership_until(until, seen.ttl)),
-                evidence: Evidence { kept_alive, read },
-                serving: match (leads, hands_over) {
-                    (_, true) => Serving::HandingOver(Leave::Transfer),
-                    (true, false) => Serving::Leading,
-                    (false, false) => Serving::Raising,
-                },
-            },
-            Stands::Stopped => Phase::Stopped,
+            PhaseSnapshot::Serving { lease, fence, until, kept_alive, read, leads, hands_over } => {
+                Phase::Serving {
+                    lease: LeaseId(lease),
+                    fence: fence_of(fence),
+                    leadership: Arc::new(leadership_until(until, seen.ttl)),
+                    evidence: Evidence { kept_alive, read },
+                    serving: match (leads, hands_over) {
+                        (_, true) => Serving::HandingOver(Leave::Transfer),
+                        (true, false) => Serving::Leading,
+                        (false, false) => Serving::Raising,
+                    },
+                }
+            }
+            PhaseSnapshot::Stopped => Phase::Stopped,
         };
         let mut fitness = Fitness::new(timing.keep_alive_interval(), seen.unproved_since);
         fitness.update(Vitals { proved_at: seen.proved_at, rivals: seen.rivals });
@@ -167,11 +168,6 @@ impl Election {
             back_off: BackOff::new(0),
             fitness,
         }
-    }
-
-    #[doc(hidden)]
-    pub fn as_seen(seen: &Seen, timing: Timing) -> Election {
-        Self::from_snapshot(seen, timing)
     }
 }
 
@@ -186,9 +182,3 @@ fn leadership_until(until: BootTime, ttl: Duration) -> LeadershipLease {
     }
     lease
 }
-
-// Names in released versions.
-#[doc(hidden)]
-pub use ElectionSnapshot as Seen;
-#[doc(hidden)]
-pub use PhaseSnapshot as Stands;

@@ -24,8 +24,7 @@ use super::{Evidence, ExitProof, Proof, Release, ReleaseReason, Tenure, Wait, pr
 use crate::detector::Health;
 use crate::failover_brake::{BrakeDecision, PauseReason};
 use crate::follower::Successors;
-use crate::guard::Rule;
-use crate::guard::switch::carried;
+use crate::guard::{Rule, carried};
 use crate::id::{Epoch, Incarnation, NodeId, RegionId};
 use crate::placement::{Candidate, Group, Needs, Placer, Reach};
 use crate::time::BootTime;
@@ -178,17 +177,9 @@ pub enum BlockReason<'a> {
 
 /// Returns a reassignment for each region that can be failed over at `now`, and the blocking reason for every
 /// other region.
-pub fn plan<'a>(situation: &Situation<'a>, now: BootTime) -> Plan<'a> {
-    plan_with_followers(situation, &Successors::default(), now)
-}
-
-/// Like [`plan`], but gives each region to one of its followers if one is eligible. Followers change only the
-/// target of a failover, never its time.
-pub fn plan_with_followers<'a>(
-    situation: &Situation<'a>,
-    successors: &Successors,
-    now: BootTime,
-) -> Plan<'a> {
+///
+/// A region goes to one of its followers if one is eligible. Followers change only the target of a failover, never its time.
+pub fn plan<'a>(situation: &Situation<'a>, successors: &Successors, now: BootTime) -> Plan<'a> {
     let mut plan = Plan::default();
     let mut placer = Placer::new(situation.candidates);
     let mut groups: BTreeMap<&str, Group> = BTreeMap::new();

@@ -254,7 +254,7 @@ fn an_isolated_leader_fails_nobody_over() {
         let mut fleet: Vec<_> = (0..nodes).map(|_| Heartbeats::new(interval, &listening)).collect();
         let (mut were_lost, mut resumed_at) = (0, None);
         for now in (0..60_000_u64).step_by(100) {
-            assert_eq!(listening.tick(at(now)), None);
+            assert_eq!(listening.tick(false, at(now)), None);
             let isolated = (10_000..30_000).contains(&now);
             let mut health = FleetHealth::default();
             for (node, phase) in fleet.iter_mut().zip(0..) {

@@ -1,4 +1,4 @@
-//! Ranks the datanodes that can lead a region with followers next.
+//! Ranks the datanodes that can own a region with followers next.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{DECISIVE_RUN, FRESHNESS_MARGIN, Run};
-use crate::guard::Safeguard;
+use crate::guard::Rule;
 
 /// Time for which a sidecar must go on failing after another has begun to succeed. After an outage of their database,
 /// sidecars recover up to one retry interval apart.
@@ -24,7 +24,7 @@ pub struct Calls {
 impl Calls {
     /// Creates the description of one report.
     pub fn new(run: Run, wants_trial: bool, has_succeeded: bool) -> Calls {
-        Calls { run, wants_trial: wants_trial && Safeguard::NewWorkerIsTried.is_enabled(), has_succeeded }
+        Calls { run, wants_trial: wants_trial && Rule::NewWorkerIsTried.is_enabled(), has_succeeded }
     }
 
     /// Returns whether the last call of some region has succeeded.
@@ -44,8 +44,8 @@ impl Calls {
         let overlap = is_fresh && other.run.since + RECOVERY_MARGIN <= self.run.latest;
         self.keep_failing()
             && other.succeed()
-            && (overlap || !Safeguard::CallsMustOverlap.is_enabled())
-            && Safeguard::FailingWorkerIsRelieved.is_enabled()
+            && (overlap || !Rule::CallsMustOverlap.is_enabled())
+            && Rule::FailingWorkerIsRelieved.is_enabled()
     }
 }
 

@@ -14,8 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{Fault, Vitals};
-use crate::guard::Rule;
-use crate::guard::switch::holds;
+use crate::guard::{Rule, holds};
 use crate::id::{NodeId, RegionId};
 use crate::time::BootTime;
 

@@ -37,7 +37,7 @@ fn at(millis: u64) -> BootTime {
 }
 
 fn leads(epoch: u64) -> OpenRegion {
-    OpenRegion { role: HeldAs::Leader, epoch: Epoch(epoch) }
+    OpenRegion { role: HeldAs::Writer, epoch: Epoch(epoch) }
 }
 
 fn ids(ids: impl IntoIterator<Item = u64>) -> Vec<RegionId> {
@@ -95,7 +95,7 @@ impl Pair {
         let renewed = self
             .held
             .iter()
-            .filter(|(region, held)| held.role == HeldAs::Leader && !decision.except.contains(region));
+            .filter(|(region, held)| held.role == HeldAs::Writer && !decision.except.contains(region));
         renewed.map(|(region, held)| Reported { region: *region, epoch: held.epoch }).collect()
     }
 }
@@ -216,8 +216,8 @@ enum Step {
 fn any_step(stops: bool) -> impl Strategy<Value = Step> {
     let region = || 0_u64..8;
     let roles = match stops {
-        true => vec![HeldAs::Leader, HeldAs::Leader, HeldAs::Candidate, HeldAs::Downgraded],
-        false => vec![HeldAs::Leader],
+        true => vec![HeldAs::Writer, HeldAs::Writer, HeldAs::Candidate, HeldAs::Downgraded],
+        false => vec![HeldAs::Writer],
     };
     let held = (prop::sample::select(roles), 1_u64..4);
     let held = held.prop_map(|(role, epoch)| OpenRegion { role, epoch: Epoch(epoch) });
@@ -277,7 +277,7 @@ fn compare(script: Vec<Step>, stops: bool) -> Result<(), TestCaseError> {
                     pair.held.iter().map(|(region, held)| Reported { region: *region, epoch: held.epoch });
                 let mut oracle = listed.grant_list(list.collect(), &pair.kept_open, at(now));
                 // A downgraded or candidate region ignores any lease that it is granted.
-                oracle.renew.retain(|renewed| pair.held[&renewed.region].role == HeldAs::Leader);
+                oracle.renew.retain(|renewed| pair.held[&renewed.region].role == HeldAs::Writer);
                 prop_assert_eq!(&pair.renewed(&decision), &oracle.renew, "{:?}", decision);
                 prop_assert_eq!(decision.renewed, oracle.renew.len());
                 prop_assert_eq!(&decision.close, &oracle.close);

@@ -4,6 +4,8 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::balance::{self, Class, Fleet, Measure, Mobility, Options};
+use crate::id::RegionId;
 
 fn candidate(node: u64, regions: usize) -> Candidate {
     Candidate::new(NodeId(node), regions)
@@ -67,7 +69,7 @@ fn a_node_whose_restart_is_announced_takes_nothing_until_it_is_over() {
     assert_eq!(cordoned.exclusion(None), Some(Exclusion::Cordoned), "that does not end by itself");
     let explained = explain(std::slice::from_ref(&restarting), &Group::new(), None, "");
     assert_eq!(explained[0].outcome.to_string(), "excluded: it has announced a restart");
-    let moves = rebalance(&[restarting, candidate(2, 50), candidate(3, 50)], &Limits::default());
+    let moves = moves(&[restarting, candidate(2, 50), candidate(3, 50)], 10, 10);
     assert_eq!(moves, [], "loads are not evened out with one that is about to end");
 }
 
@@ -173,9 +175,22 @@ fn the_explanation_names_the_rule_for_each_that_lost() {
     assert_eq!(explain(&[], &Group::new(), None, ""), []);
 }
 
-fn moves(candidates: &[Candidate], at_most: usize, tolerance_percent: u32) -> Vec<(u64, u64)> {
-    let moves = rebalance(candidates, &Limits { at_most, tolerance_percent });
-    moves.into_iter().map(|step| (step.from.0, step.to.0)).collect()
+/// Balances by count, and returns the source and the target of each move.
+fn moves(candidates: &[Candidate], max_moves: usize, tolerance_percent: u32) -> Vec<(u64, u64)> {
+    let nodes: Vec<_> = candidates.iter().map(balance::Node::from_candidate).collect();
+    let mut regions = Vec::new();
+    for (index, candidate) in candidates.iter().enumerate() {
+        let staying = candidate.regions.saturating_sub(candidate.outgoing);
+        for number in 0..candidate.expected_regions() {
+            let mobility = if number < staying { Mobility::Free } else { Mobility::Fixed };
+            let region = balance::Region::new(RegionId(regions.len() as u64), index, 0);
+            regions.push(balance::Region { mobility, ..region });
+        }
+    }
+    let options = Options { max_moves, tolerance_percent, is_requested: true, ..Options::default() };
+    let classes = [Class::new(None, Measure::Count, &[])];
+    let plan = balance::plan(&Fleet::new(&nodes, &classes, &regions, &|_, _| true), &options);
+    plan.moves.into_iter().map(|step| (step.from.0, step.to.0)).collect()
 }
 
 #[test]
@@ -284,11 +299,8 @@ fn storages_share_the_count_of_what_was_placed() {
 #[test]
 fn loads_are_evened_out_within_a_storage() {
     let fleet = [with_storage(1, 20, "s"), with_storage(2, 0, "t"), with_storage(3, 10, "s")];
-    let moves = rebalance(&fleet, &Limits::default());
-    assert!(
-        !moves.is_empty() && moves.iter().all(|it| (it.from, it.to) == (NodeId(1), NodeId(3))),
-        "{moves:?}"
-    );
+    let moves = moves(&fleet, 10, 10);
+    assert!(!moves.is_empty() && moves.iter().all(|it| *it == (1, 3)), "{moves:?}");
 }
 
 proptest! {
@@ -348,26 +360,25 @@ proptest! {
     /// and converges.
     #[test]
     fn rebalancing_comes_to_rest(fleet in any_fleet(), at_most in 0_usize..40, percent in 0_u32..50) {
-        let limits = Limits { at_most, tolerance_percent: percent };
-        let steps = rebalance(&fleet, &limits);
+        let steps = moves(&fleet, at_most, percent);
         prop_assert!(steps.len() <= at_most);
         let (mut under_way, mut done) = (fleet.clone(), fleet.clone());
-        for step in &steps {
-            prop_assert!(!steps.iter().any(|other| other.to == step.from), "through {}", step.from);
-            let index = |node: NodeId| fleet.iter().position(|candidate| candidate.node == node).unwrap();
-            under_way[index(step.from)].outgoing += 1;
-            under_way[index(step.to)].incoming += 1;
-            done[index(step.from)].regions -= 1;
-            done[index(step.to)].regions += 1;
+        for &(from, to) in &steps {
+            prop_assert!(!steps.iter().any(|other| other.1 == from), "through {from}");
+            let index = |node| fleet.iter().position(|candidate| candidate.node == NodeId(node)).unwrap();
+            under_way[index(from)].outgoing += 1;
+            under_way[index(to)].incoming += 1;
+            done[index(from)].regions -= 1;
+            done[index(to)].regions += 1;
         }
         let highest = |fleet: &[Candidate]| {
             fleet.iter().map(|c| c.expected_regions().checked_sub(1).map(|fewer| Load::halfway_to_next(fewer, c.weight))).max()
         };
         prop_assert!(highest(&done) <= highest(&fleet));
         if steps.len() < at_most {
-            prop_assert_eq!(rebalance(&under_way, &limits), vec![]);
+            prop_assert_eq!(moves(&under_way, at_most, percent), vec![]);
             if fleet.iter().all(|candidate| candidate.incoming == 0) {
-                prop_assert_eq!(rebalance(&done, &limits), vec![]);
+                prop_assert_eq!(moves(&done, at_most, percent), vec![]);
             }
         }
     }

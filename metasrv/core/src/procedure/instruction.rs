@@ -19,14 +19,14 @@ pub enum Instruction {
     OpenCandidate {
         /// Id of the region to open.
         region: RegionId,
-        /// The epoch of the region's current leader.
+        /// The epoch of the region's current writer.
         epoch: Epoch,
     },
     /// Write the region's in-memory data to the storage. The reply is [`Answer::Flushed`].
     Flush {
         /// Id of the region to flush.
         region: RegionId,
-        /// The epoch under which the node leads the region.
+        /// The epoch under which the node owns the region.
         epoch: Epoch,
     },
     /// Stop writing under this epoch and all older ones, finish the writes in progress, and reject all
@@ -38,7 +38,7 @@ pub enum Instruction {
     Downgrade {
         /// Id of the region to stop writing to.
         region: RegionId,
-        /// The epoch under which the node leads the region.
+        /// The epoch under which the node owns the region.
         epoch: Epoch,
     },
     /// Finish the writes in progress, hold back new ones for [`PAUSE`], then resume. The reply is
@@ -49,7 +49,7 @@ pub enum Instruction {
     Pause {
         /// Id of the region whose writes are paused.
         region: RegionId,
-        /// The epoch under which the node leads the region.
+        /// The epoch under which the node owns the region.
         epoch: Epoch,
     },
     /// Read the region's writes up to `position`. The reply is [`Answer::CaughtUp`] or
@@ -62,7 +62,7 @@ pub enum Instruction {
         /// The last position that the source wrote, or `None` to read to the end.
         position: Option<u64>,
     },
-    /// Become the region's leader under `epoch`, which is already committed to the route.
+    /// Become the region's writer under `epoch`, which is already committed to the route.
     Upgrade {
         /// Id of the region to lead.
         region: RegionId,
@@ -125,10 +125,10 @@ pub enum Answer {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum HeldAs {
     /// The node writes to the region while it has a lease.
-    Leader,
-    /// The node led the region, and has stopped writing.
+    Writer,
+    /// The node was the writer, and has stopped writing.
     Downgraded,
-    /// The region is open read-only, in preparation for the node to lead it.
+    /// The region is open read-only, in preparation for the node to become its writer.
     Candidate,
     /// The region is open read-only, to serve reads.
     Follower,
@@ -188,19 +188,11 @@ impl NodeView {
     }
 }
 
-/// The node that leads a region and its epoch, as stored in the route.
+/// The node that owns a region and its epoch, as stored in the route.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct RegionLeader {
-    /// Id of the node that leads the region.
+pub struct RegionWriter {
+    /// Id of the node that owns the region.
     pub node: NodeId,
-    /// The epoch under which the node leads the region.
+    /// The epoch under which the node owns the region.
     pub epoch: Epoch,
 }
-
-// Names in released versions.
-#[doc(hidden)]
-pub use AddressedInstruction as Tell;
-#[doc(hidden)]
-pub use OpenRegion as Held;
-#[doc(hidden)]
-pub use RegionLeader as Led;

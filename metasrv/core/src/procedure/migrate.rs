@@ -45,10 +45,9 @@ mod step;
 use std::fmt;
 use std::time::Duration;
 
-use super::instruction::{AddressedInstruction, Answer, HeldAs, NodeView, OpenRegion, RegionLeader, Reply};
+use super::instruction::{AddressedInstruction, Answer, HeldAs, NodeView, OpenRegion, RegionWriter, Reply};
 use super::{Claim, InFlight, Kind, Procedure, ProcedureId};
-use crate::guard::Rule;
-use crate::guard::switch::{carried, holds};
+use crate::guard::{Rule, carried, holds};
 use crate::id::{Epoch, Incarnation, NodeId, RegionId};
 use crate::time::BootTime;
 
@@ -62,11 +61,11 @@ pub struct Migration {
     pub id: ProcedureId,
     /// Id of the region to migrate.
     pub region: RegionId,
-    /// The source: the node that leads the region at the start.
+    /// The source: the node that owns the region at the start.
     pub from: NodeId,
-    /// The source's process that leads the region. Replies from other processes of the source are ignored.
+    /// The source's process that owns the region. Replies from other processes of the source are ignored.
     pub leader: Incarnation,
-    /// The target: the node that will lead the region.
+    /// The target: the node that will own the region.
     pub to: NodeId,
     /// The target's process that opened the region. `None` in [`State::Preparing`].
     pub candidate: Option<Incarnation>,
@@ -96,7 +95,7 @@ pub enum State {
     Following,
     /// With fencing: the route is committed, and the source finishes its writes in progress.
     Pausing,
-    /// The route is committed, and the target becomes the region's leader.
+    /// The route is committed, and the target becomes the region's writer.
     Upgrading,
     /// The source closes its copy of the region.
     Closing,
@@ -212,7 +211,7 @@ impl Default for MigrationTimeouts {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Observed {
     /// The region's current route, or `None` if the region was dropped.
-    pub route: Option<RegionLeader>,
+    pub route: Option<RegionWriter>,
     /// The leader's view of the source node.
     pub from: NodeView,
     /// The leader's view of the target node.
@@ -246,7 +245,7 @@ pub enum Next {
     /// Store the route and the migration's record in one fenced transaction that compares both revisions.
     CommitRoute {
         /// The region's new route.
-        route: RegionLeader,
+        route: RegionWriter,
         /// The migration's new record.
         then: Migration,
     },
@@ -274,9 +273,9 @@ impl fmt::Display for CannotCancel {
 
 impl Migration {
     /// Returns the node and epoch for which no lease on this region may be granted, if any.
-    pub fn withholds(&self) -> Option<RegionLeader> {
+    pub fn withholds(&self) -> Option<RegionWriter> {
         let withheld =
-            self.is_past_downgrade().then_some(RegionLeader { node: self.from, epoch: self.epoch });
+            self.is_past_downgrade().then_some(RegionWriter { node: self.from, epoch: self.epoch });
         carried(Rule::GapIsWithheld, withheld, || None)
     }
 
@@ -365,13 +364,13 @@ impl Migration {
     }
 
     /// Returns the route before the commit.
-    fn old_route(&self) -> RegionLeader {
-        RegionLeader { node: self.from, epoch: self.epoch }
+    fn old_route(&self) -> RegionWriter {
+        RegionWriter { node: self.from, epoch: self.epoch }
     }
 
     /// Returns the route after the commit.
-    fn new_route(&self) -> RegionLeader {
-        RegionLeader { node: self.to, epoch: self.epoch.next() }
+    fn new_route(&self) -> RegionWriter {
+        RegionWriter { node: self.to, epoch: self.epoch.next() }
     }
 
     /// Returns the first value that `pick` extracts from a reply of `process` for this migration's epoch.
@@ -429,12 +428,6 @@ impl Procedure for Migrating {
         self.stored.claim()
     }
 }
-
-// Names in released versions.
-#[doc(hidden)]
-pub use MigrationTimeouts as Patience;
-#[doc(hidden)]
-pub use RollbackReason as Why;
 
 #[cfg(test)]
 mod tests;

@@ -392,11 +392,6 @@ impl Running {
         let ids = self.by_region.get(&region).into_iter().flatten();
         ids.filter_map(|id| self.by_id.get(id).map(|procedure| (*id, procedure)))
     }
-
-    #[doc(hidden)]
-    pub fn of_region(&self, region: RegionId) -> impl Iterator<Item = (ProcedureId, &InFlight)> {
-        self.for_region(region)
-    }
 }
 
 fn increment<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::backoff::Backoff;
-use crate::guard::Safeguard;
+use crate::guard::Rule;
 use crate::id::{NodeId, RegionId};
 use crate::time::BootTime;
 
@@ -71,7 +71,7 @@ impl Failures {
     /// Records that a datanode cannot serve a region. Returns whether that has quarantined the region.
     pub fn record(&mut self, region: RegionId, node: NodeId, now: BootTime) -> bool {
         let is_full = self.records.len() >= MAX_RECORDS && !self.records.contains_key(&region);
-        if is_full || !Safeguard::FailuresQuarantine.is_enabled() {
+        if is_full || !Rule::FailuresQuarantine.is_enabled() {
             return false;
         }
         let record = self.records.entry(region).or_default();

@@ -6,8 +6,7 @@
 
 use std::time::Duration;
 
-use crate::guard::Rule;
-use crate::guard::switch::holds;
+use crate::guard::{Rule, holds};
 
 /// Time in which one datanode earns one move.
 const MOVE_COST: Duration = Duration::from_secs(24 * 60);

@@ -53,7 +53,7 @@ impl Leader {
 
     fn plan_round(&mut self, still: Option<SchedulingPause>) -> Advice {
         let view = View { datanodes: &self.datanodes, keyspaces: &self.keyspaces, still };
-        let advice = self.sharding.round_within(&view, &self.constraints, self.now);
+        let advice = self.sharding.round(&view, &self.constraints, self.now);
         self.constraints.failures.forget_unneeded(&advice, self.now);
         advice
     }

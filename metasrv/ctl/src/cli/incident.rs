@@ -47,7 +47,7 @@ const LOG_LEVEL_REASON_HELP: &str =
 #[command(mut_arg("reason", |arg| arg.help(LOG_LEVEL_REASON_HELP)))]
 pub struct LogLevelArgs {
     /// One of off, error, warn, info, debug and trace, or levels by module, such as
-    /// info,metasrv::election=debug. Omit the level to show the current one
+    /// info,metasrv_server::election=debug. Omit the level to show the current one
     #[arg(value_name = "LEVEL", value_parser = value::parse_log_filter)]
     pub filter: Option<String>,
     /// Time until the configured level is restored automatically: 1s to 24h

@@ -3,7 +3,7 @@
 
 use std::time::SystemTime;
 
-use futures_util::future::{join, join_all, join4};
+use futures_util::future::{join, join_all, join3};
 use metasrv_client::{ClientError, NodeList};
 use metasrv_proto::admin::{
     CheckStoreResponse, GetFailoverResponse, InspectReplicaResponse, InspectStoreResponse,
@@ -32,9 +32,6 @@ pub struct Evidence {
     pub store_report: Result<InspectStoreResponse, String>,
     /// The expiry times of this command's own certificate and of its CA, each after its description.
     pub own_certificates: Vec<(&'static str, SystemTime)>,
-    /// The wanted number of followers of all regions, from a standby. `None` unless the leader's version has no
-    /// followers and a standby's has.
-    pub followers_on_standby: Option<Result<u64, String>>,
 }
 
 impl Evidence {
@@ -59,7 +56,7 @@ impl Evidence {
                 let (admin, operations) =
                     (session.admin_with_half_time(), session.operations_with_half_time());
                 let (nodes, (failover, procedures)) =
-                    join(admin.list_live_nodes(), join(operations.failover(0), operations.procedures()))
+                    join(admin.list_nodes_briefly(), join(operations.failover(0), operations.procedures()))
                         .await;
                 (nodes.map_err(error_text), failover.map_err(error_text), procedures.map_err(error_text))
             }
@@ -78,23 +75,12 @@ impl Evidence {
             has_store.clone()?;
             session.operations_with_half_time().inspect_store().await.map_err(error_text)
         };
-        let (inspected, store, store_report, followers_on_standby) =
-            join4(inspected, store, store_report, count_followers_on_standby(session, &survey)).await;
+        let (inspected, store, store_report) = join3(inspected, store, store_report).await;
         let own_certificates = session.client.config().tls.iter().flat_map(|tls| {
             [("your own certificate", tls.expires_at()), ("the CA's certificate", tls.authority_expires_at())]
         });
         let own_certificates = own_certificates.filter_map(|(name, end)| Some((name, end?))).collect();
-        Ok(Evidence {
-            inspected,
-            nodes,
-            failover,
-            procedures,
-            store,
-            store_report,
-            own_certificates,
-            followers_on_standby,
-            survey,
-        })
+        Ok(Evidence { inspected, nodes, failover, procedures, store, store_report, own_certificates, survey })
     }
 
     /// Returns the value of a setting on the first replica that responded, unless it is empty.
@@ -114,17 +100,6 @@ impl Evidence {
     pub fn inspected(&self) -> impl Iterator<Item = (&str, &InspectReplicaResponse)> {
         self.inspected.iter().flatten().map(|replica| (replica.name.as_str(), replica))
     }
-}
-
-/// Sums the wanted followers in a newer standby's list of regions, if the leader is too old to report them.
-async fn count_followers_on_standby(session: &Session, survey: &Survey) -> Option<Result<u64, String>> {
-    let older = survey.replicas_without_followers();
-    survey.leader().filter(|leader| older.contains(leader.name.as_str()))?;
-    let standby = survey.replicas.iter().find(|replica| {
-        replica.status.as_ref().is_ok_and(|it| it.follower.is_some() && !older.contains(it.name.as_str()))
-    })?;
-    let list = session.admin_with_half_time().regions_seen_by(&standby.addr, None).await.map_err(error_text);
-    Some(list.map(|list| list.regions.iter().map(|region| u64::from(region.wanted_followers)).sum()))
 }
 
 fn error_text(error: ClientError) -> String {

@@ -10,7 +10,7 @@ use super::CheckOutcome;
 use super::evidence::Evidence;
 use super::fleet::name_datanodes;
 
-/// Reports the state of fencing mode. Returns `None` without a leader, or if the leader is too old to report it.
+/// Reports the state of fencing mode. Returns `None` without a leader.
 pub fn check_fencing(evidence: &Evidence) -> Option<CheckOutcome> {
     let summary = evidence.survey.leader()?.fencing.as_ref()?;
     Some(CheckOutcome::ok("fencing", FencingRow::from(summary).describe()))

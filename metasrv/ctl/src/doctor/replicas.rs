@@ -219,7 +219,7 @@ fn check_readiness(evidence: &Evidence) -> Vec<CheckOutcome> {
             judgements.push(CheckOutcome::warning(
                 "ready",
                 format!("cannot get the readiness of {}: {error}", status.name),
-                "Run this command again. If the replica's version is too old for the query, upgrade it.",
+                "Run this command again.",
             ));
         }
     }

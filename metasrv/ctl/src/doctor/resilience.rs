@@ -42,7 +42,7 @@ pub fn check_resilience(evidence: &Evidence, now_ms: u64) -> Vec<CheckOutcome> {
         Err(error) => vec![CheckOutcome::warning(
             "snapshot",
             format!("the snapshot, the backups and etcd's members cannot be checked: {error}"),
-            "Run this command again. If the replicas' version is too old for the query, upgrade them.",
+            "Run this command again.",
         )],
     };
     outcomes.extend(storages.values().map(|nodes| check_room(nodes)));

@@ -13,7 +13,7 @@ use super::*;
 use crate::cli::Format;
 use crate::output::render_json;
 use crate::survey::Survey;
-use crate::survey::tests::{reachable_replica, survey_of_versions, unreachable_replica};
+use crate::survey::tests::{reachable_replica, unreachable_replica};
 
 mod checklist;
 
@@ -45,6 +45,7 @@ fn healthy() -> Evidence {
     leader.members = vec![member("m1"), member("m2")];
     if let Ok(status) = &mut leader.status {
         (status.regions, status.regions_writable) = (4, 4);
+        status.assessment.as_mut().expect("it leads").regions_confirmed = 4;
     }
     let node = |node_id| Node {
         node_id,
@@ -69,7 +70,6 @@ fn healthy() -> Evidence {
             backups: Vec::new(),
         }),
         own_certificates: Vec::new(),
-        followers_on_standby: None,
     }
 }
 
@@ -166,7 +166,10 @@ fn each_thing_that_is_wrong_is_found_by_its_check_with_a_remedy() {
             first(it).settings[1].value = "9s".to_owned()
         }),
         ("regions", CheckSeverity::Bad, "1 of 4", |it| {
-            it.survey.replicas[0].status.as_mut().expect("it answers").regions_writable = 3;
+            let (verdict, summary) = ("unhealthy".to_owned(), "1 of 4 regions has no writer".to_owned());
+            let assessment =
+                Assessment { verdict, summary, regions_without_writer: 1, ..Assessment::default() };
+            it.survey.replicas[0].status.as_mut().expect("it answers").assessment = Some(assessment);
         }),
         ("nodes", CheckSeverity::Bad, "routed to lost datanode 1", |it| node(it).health = "lost".to_owned()),
         ("nodes", CheckSeverity::Warning, "suspect: datanode 1", |it| node(it).health = "suspect".to_owned()),
@@ -239,6 +242,7 @@ fn with_faults(causes: &[(&str, u64)], conditions: &[(Kind, u64)]) -> Evidence {
         advice: "Cure it.".to_owned(),
         command: "metactl cure".to_owned(),
         node_id,
+        node_ids: vec![node_id],
         ..Cause::default()
     };
     let condition = |&(kind, id): &(Kind, u64)| Condition {
@@ -299,9 +303,9 @@ fn an_uneven_fleet_is_a_warning_with_the_command_that_balances() {
     assert_eq!(fail_on_faults(&run_checks(&evidence, NOW_MS)), Ok(()));
 }
 
-/// Returns a cluster in which these replicas know followers, and whose leader reports these counts of them.
-fn with_followers((leader_knows, standby_knows): (bool, bool), warm: u64, wanted: u64) -> Evidence {
-    let mut evidence = Evidence { survey: survey_of_versions(leader_knows, standby_knows), ..healthy() };
+/// Returns a cluster whose leader reports these counts of followers.
+fn with_followers(warm: u64, wanted: u64) -> Evidence {
+    let mut evidence = healthy();
     let status = evidence.survey.replicas[0].status.as_mut().expect("it answers");
     (status.followers_warm, status.followers_wanted) = (warm, wanted);
     evidence
@@ -318,8 +322,8 @@ fn warnings(evidence: &Evidence) -> Vec<String> {
 #[test]
 fn missing_followers_are_one_warning() {
     assert!(run_checks(&healthy(), NOW_MS).iter().all(|it| it.check != "followers"));
-    assert_eq!(find_check(&with_followers((true, true), 4, 4), "followers").verdict, CheckSeverity::Ok);
-    let mut evidence = with_followers((true, true), 3, 4);
+    assert_eq!(find_check(&with_followers(4, 4), "followers").verdict, CheckSeverity::Ok);
+    let mut evidence = with_followers(3, 4);
     assert_eq!(warnings(&evidence), ["3 of 4 warm"]);
     let condition = Condition {
         name: "followers_missing".to_owned(),
@@ -329,24 +333,6 @@ fn missing_followers_are_one_warning() {
     };
     evidence.survey.replicas[0].status.as_mut().expect("it answers").conditions.push(condition);
     assert_eq!(warnings(&evidence), ["followers_missing: one is missing (reported by m1)"]);
-}
-
-#[test]
-fn an_older_replica_is_a_warning_only_while_followers_are_wanted() {
-    assert_eq!(warnings(&with_followers((true, false), 0, 0)), [""; 0]);
-    let found = warnings(&with_followers((true, false), 4, 4));
-    assert!(matches!(&found[..], [one] if one.starts_with("the version of m2 does not")), "{found:?}");
-    let under_older_leader = |wanted| {
-        warnings(&Evidence { followers_on_standby: Some(wanted), ..with_followers((false, true), 0, 0) })
-    };
-    assert_eq!(under_older_leader(Ok(0)), [""; 0]);
-    for (wanted, part) in [(Ok(4), "0 of 4"), (Err("timed out".to_owned()), "unknown: timed out")] {
-        let found = under_older_leader(wanted);
-        assert!(
-            matches!(&found[..], [one] if one.starts_with("m1 leads") && one.contains(part)),
-            "{found:?}"
-        );
-    }
 }
 
 #[test]

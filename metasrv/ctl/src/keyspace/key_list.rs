@@ -33,7 +33,8 @@ pub fn read(input: impl Read, literal: TextArg) -> Result<KeyList, String> {
     if bytes.len() > MAX_BYTES {
         return Err(format!("the list is larger than {} MiB. Split it into several lists", MAX_BYTES >> 20));
     }
-    let text = decode(&bytes)?;
+    let text = metasrv_settings::decode(&bytes)
+        .map_err(|why| format!("the list {why}, and write binary keys as 0x and hexadecimal digits"))?;
     // DOS ends a file with Ctrl-Z, and each of several concatenated files can have a byte-order mark.
     let text = text.trim_end_matches('\u{1a}').replace("\r\n", "\n");
     let lines = text.split(['\n', '\r']).map(|line| line.trim_start_matches('\u{feff}'));
@@ -50,28 +51,6 @@ pub fn read(input: impl Read, literal: TextArg) -> Result<KeyList, String> {
             .push(value::key_argument(word, literal.text).map_err(|why| format!("line {number}: {why}"))?);
     }
     Ok(list)
-}
-
-/// Decodes the list. Unlike `metasrv_settings::decode`, keeps non-breaking spaces, which can be part of a key.
-fn decode(bytes: &[u8]) -> Result<String, String> {
-    const ADVICE: &str = "Save the list as UTF-8, and write binary keys as 0x and hexadecimal digits";
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let (pairs, rest) = bytes.as_chunks::<2>();
-        let text = char::decode_utf16(pairs.iter().map(|pair| unit(*pair))).collect::<Result<String, _>>();
-        text.ok().filter(|_| rest.is_empty()).ok_or_else(|| format!("the list is not valid UTF-16. {ADVICE}"))
-    };
-    let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
-        _ => String::from_utf8(bytes.to_vec()).map_err(|error| {
-            let before = bytes.get(..error.utf8_error().valid_up_to()).unwrap_or_default();
-            format!("line {} is not valid UTF-8. {ADVICE}", before.split(|byte| *byte == b'\n').count())
-        })?,
-    };
-    if text.contains('\0') {
-        return Err(format!("the list contains null characters. {ADVICE}"));
-    }
-    Ok(text)
 }
 
 #[cfg(test)]
@@ -116,9 +95,9 @@ mod tests {
     #[test]
     fn an_unreadable_or_endless_list_is_rejected_with_the_cause() {
         for (list, cause) in [
-            (&b"a\nM\xfcller\n"[..], "line 2 is not valid UTF-8"),
-            (b"a\0\n\0", "null characters"),
-            (b"\xff\xfea", "not valid UTF-16"),
+            (&b"a\nM\xfcller\n"[..], "not UTF-8 text in line 2"),
+            (b"a\0\n\0", "not UTF-8 text in line 1"),
+            (b"\xff\xfea", "not UTF-16LE text"),
             (b"a\r\n\r\n0xzz", "line 3: 0x must be followed"),
             ("a\n".repeat(MAX_KEYS + 1).as_bytes(), "more than 100000 keys"),
         ] {

@@ -104,7 +104,7 @@ async fn busiest_regions(session: &Session, which: NodeArg) -> Option<Vec<HotReg
         ..Default::default()
     };
     let overview = session.client.overview().with_deadline(session.time_left() / 2);
-    let regions = overview.hot_regions(request).await.ok()??;
+    let regions = overview.hot_regions(request).await.ok()?;
     Some(regions.into_iter().map(HotRegionRow::from).collect())
 }
 

@@ -106,15 +106,7 @@ pub async fn poll_writer(session: &Session, region: u64) -> Result<PollResult<Op
         Err(ClientError::NotFound(_)) => return Ok(PollResult::Ready(None)),
         found => found?,
     };
-    // Leaders of older versions leave `writer` empty.
-    let is_writable = match found.writer.as_str() {
-        "" => {
-            let regions = session.admin().list_regions(Some(found.node_id)).await?.regions;
-            regions.iter().any(|listed| listed.region_id == region && listed.writable)
-        }
-        writer => writer == "confirmed",
-    };
-    Ok(match is_writable {
+    Ok(match found.writer == "confirmed" {
         true => PollResult::Ready(Some(found.node_id)),
         false => {
             PollResult::Pending(format!("region {region} is not writable on datanode {} yet", found.node_id))

@@ -19,13 +19,10 @@ use crate::exit::{Exit, Failure};
 use crate::node::datanode_not_found;
 use crate::output::{print_list, print_stderr, print_warnings, render_list};
 use crate::session::{PollResult, Session, WaitOutcome};
-use crate::{followers, standby_fallback};
+use crate::standby_fallback;
 
 /// Creates regions and prints them. With `--wait`, first waits until they are writable.
 pub async fn create(session: &Session, create: CreateRegionsArgs) -> Result<(), Failure> {
-    if create.followers > 0 {
-        followers::check_replicas(session, create.followers).await?;
-    }
     let request = CreateRegionsRequest {
         count: create.count,
         node_id: create.on,
@@ -41,11 +38,9 @@ pub async fn create(session: &Session, create: CreateRegionsArgs) -> Result<(), 
         let ids: Vec<u64> = regions.iter().map(|region| region.region_id).collect();
         pin::print_pin_note_for(session, "--on", pinned.node_id, &ids);
     }
-    let applied = regions.first().map_or(create.followers, |region| region.wanted_followers);
-    let applied = followers::check_applied(create.followers, applied, "metactl region set REGION…");
     let mut created = CreatedRegions::new(regions);
-    if !create.wait || applied.is_err() {
-        return created.print(session).and(applied);
+    if !create.wait {
+        return created.print(session);
     }
     let waited = session.wait(async || created.poll(session).await).await;
     // Print even if the wait failed: the regions exist, and the user needs their ids.

@@ -6,7 +6,6 @@ use metasrv_proto::admin::UnpinRegionsRequest;
 use metasrv_report::text::yes_or_no;
 use serde::Serialize;
 
-use crate::balance::explain_older_leader;
 use crate::cli::{Format, UnpinArgs};
 use crate::exit::Failure;
 use crate::output::{Column, Row, Visibility, print_list, print_stderr};
@@ -43,7 +42,7 @@ pub async fn unpin(session: &Session, unpin: UnpinArgs) -> Result<(), Failure> {
     for chunk in regions.chunks(MAX_REGIONS_PER_CALL) {
         let request = UnpinRegionsRequest { region_ids: chunk.to_vec(), reason: unpin.why.reason.clone() };
         let operations = session.operations();
-        let change = async { operations.unpin_regions(request).await.map_err(explain_older_leader) };
+        let change = operations.unpin_regions(request);
         match session.run_change(change, "Repeat the command: unpinning a region twice is harmless.").await {
             Ok(response) => rows.extend(
                 chunk

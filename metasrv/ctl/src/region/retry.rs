@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use metasrv_client::ClientError;
 use metasrv_proto::admin::RetryRegionsRequest;
 use metasrv_report::text::yes_or_no;
 use serde::Serialize;
@@ -39,19 +38,10 @@ pub async fn run(session: &Session, retry: RetryArgs) -> Result<(), Failure> {
         RetryRegionsRequest { region_ids: region_ids.clone(), reason: retry.why.reason },
         session.operations(),
     );
-    let change = async { operations.retry_regions(request).await.map_err(explain_older_leader) };
+    let change = operations.retry_regions(request);
     let retried = session
         .run_change(change, "Run `metactl status` to see whether the regions are still quarantined.")
         .await?;
     let row = |region_id| RetryRow { region_id, was_quarantined: retried.region_ids.contains(&region_id) };
     print_list(&region_ids.into_iter().map(row).collect::<Vec<_>>(), session.format)
-}
-
-fn explain_older_leader(error: ClientError) -> ClientError {
-    match error {
-        ClientError::Refused(why) if why.starts_with("Unimplemented") => ClientError::Refused(
-            "the leader runs a version that quarantines no region, so there is nothing to retry".to_owned(),
-        ),
-        other => other,
-    }
 }

@@ -4,7 +4,6 @@ use std::path::Path;
 
 use metasrv_report::text::{HexId, Timestamp, cell};
 use metasrv_store::snapshot::Snapshot;
-use metasrv_store::snapshot::file::hex;
 use serde::Serialize;
 
 use crate::cli::Format;
@@ -57,7 +56,7 @@ impl SnapshotSummary {
         SnapshotSummary {
             file: path.display().to_string(),
             bytes,
-            sha256: hex(digest),
+            sha256: const_hex::encode(digest),
             prefix: header.prefix.clone(),
             installation: HexId(header.installation),
             source: header.source.clone(),

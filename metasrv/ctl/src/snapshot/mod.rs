@@ -17,13 +17,12 @@ use std::time::Duration;
 use metasrv_base::clock::wall_clock_ms;
 use metasrv_base::config::setting::StoreFlags;
 use metasrv_base::format::format_count;
-use metasrv_settings::shell::quote_path;
 use metasrv_store::snapshot::file::{self, Digest, FileError};
 use metasrv_store::snapshot::{Snapshot, TakeError, latest};
 
 use crate::cli::{Format, GlobalArgs, SnapshotCommand};
 use crate::exit::{Exit, Failure};
-use crate::output::{print, print_stderr, private_redirection, render_value};
+use crate::output::{print, print_stderr, render_value};
 use crate::store::{self, IfMissing};
 use contents::SnapshotSummary;
 
@@ -194,25 +193,10 @@ fn file_failure(error: FileError) -> Failure {
     };
     let failure = Failure::new(exit, error.to_string());
     match error {
-        FileError::Damaged { path, filter: Some(filter), .. } => {
-            failure.with_advice(repair_advice(&path, &filter))
-        }
         FileError::Damaged { .. } => failure.with_advice(
-            "Nothing was changed. Copy the original again as a binary file, or use another file written by \
-             `metactl snapshot save`.",
+            "Nothing was changed. Pass a file exactly as `metactl snapshot save` wrote it: unpack it if it is \
+             compressed, and copy it as a binary file.",
         ),
         FileError::Io { .. } => failure,
     }
-}
-
-/// Returns the advice to run a snapshot file through the shell command `filter`.
-fn repair_advice(path: &Path, filter: &str) -> String {
-    if path == Path::new(STDIO) {
-        return format!("Nothing was changed. Pipe the input through `{filter}`.");
-    }
-    let repair = private_redirection(
-        &format!("cat {} | {filter}", quote_path(path)),
-        &path.with_added_extension("fixed"),
-    );
-    format!("Nothing was changed. Run `{repair}`, then use that file.")
 }

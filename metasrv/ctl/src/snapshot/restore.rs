@@ -6,7 +6,6 @@ use metasrv_base::format::{format_count, format_list};
 use metasrv_report::text::{Timestamp, cell};
 use metasrv_settings::shell::quote_path;
 use metasrv_store::snapshot::changes::{self, ChangedKeyspace};
-use metasrv_store::snapshot::file::hex;
 use metasrv_store::snapshot::restore::{Progress, Restore, RestoreError, RestoreSummary};
 use metasrv_store::snapshot::{Snapshot, replicas};
 use metasrv_store::store::Page;
@@ -250,7 +249,7 @@ pub async fn restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Fail
     };
     let done = RestoreReport {
         file: args.file.display().to_string(),
-        sha256: hex(&digest),
+        sha256: const_hex::encode(digest),
         prefix: opened.prefix.clone(),
         records: restored.records,
         terms_above: restored.floors.term,

@@ -83,11 +83,10 @@ async fn take_sample(session: &Session) -> Result<TopSample, Failure> {
     };
     let inspection = session.client.inspection();
     let answering = survey.replicas.iter().filter(|replica| replica.status.is_ok());
-    // Replicas of older versions do not support inspection, and get no etcd row.
     let inspected = join_all(answering.map(|replica| inspection.inspect(&replica.addr)));
     let (admin, overview) = (session.admin(), session.client.overview().with_deadline(session.time_left()));
     let hot = overview.hot_regions(ListHotRegionsRequest { limit: HOT_REGIONS, ..Default::default() });
-    let (nodes, hot, inspected) = join3(admin.list_live_nodes(), hot, inspected).await;
+    let (nodes, hot, inspected) = join3(admin.list_nodes_briefly(), hot, inspected).await;
     Ok(TopSample {
         at: SystemClock.now(),
         leader,

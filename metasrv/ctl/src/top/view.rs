@@ -24,8 +24,8 @@ pub struct TopSample {
     pub leader: GetStatusResponse,
     /// The nodes known to the leader.
     pub nodes: Vec<Node>,
-    /// The busiest regions. `None` if the leader is too old to list them.
-    pub hot_regions: Option<Vec<HotRegion>>,
+    /// The busiest regions.
+    pub hot_regions: Vec<HotRegion>,
     /// The Prometheus metrics text of each replica, by replica name.
     pub metrics: BTreeMap<String, String>,
 }
@@ -57,8 +57,8 @@ pub struct TopView {
     writes_per_second: u64,
     /// The most requested key. Null if no key gets a large share of its region's requests.
     hottest_key: Option<HotKey>,
-    /// The busiest regions, at most 20, busiest first. Null if the leader's version is too old to list them.
-    hot_regions: Option<Vec<HotRegionRow>>,
+    /// The busiest regions, at most 20, busiest first.
+    hot_regions: Vec<HotRegionRow>,
     /// The sentence that names the hottest key, or explains why there is none.
     #[serde(skip)]
     hottest_key_text: String,
@@ -211,8 +211,7 @@ fn per_second(before: f64, now: f64, seconds: f64) -> f64 {
 }
 
 /// Explains why the screen names no hottest key.
-fn explain_no_hot_key(regions: Option<&[HotRegion]>, has_load: bool) -> &'static str {
-    let Some(regions) = regions else { return "Unknown: the leader's version does not report hot keys." };
+fn explain_no_hot_key(regions: &[HotRegion], has_load: bool) -> &'static str {
     if regions.is_empty() && has_load {
         "None found: no single region reports a load at the moment."
     } else if regions.is_empty() {
@@ -220,7 +219,7 @@ fn explain_no_hot_key(regions: Option<&[HotRegion]>, has_load: bool) -> &'static
     } else if regions.iter().all(|hot| hot.keyspace.is_empty()) {
         "Unknown: keys are sampled only in keyspaces, and no busy region belongs to one."
     } else {
-        "None found: no key stands out, or the datanodes are too old to report keys."
+        "None found: no key stands out, or the datanodes report no keys."
     }
 }
 
@@ -280,7 +279,7 @@ impl TopView {
         let (reads_per_second, writes_per_second) =
             (total(|row| row.reads_per_second), total(|row| row.writes_per_second));
         datanodes.truncate(max_nodes);
-        let hottest_key = now.hot_regions.as_deref().and_then(hottest_key);
+        let hottest_key = hottest_key(&now.hot_regions);
         let etcd = now.metrics.iter().filter_map(|(replica, page)| {
             EtcdRow::between(replica, before.metrics.get(replica)?, page, seconds)
         });
@@ -302,14 +301,11 @@ impl TopView {
             writes_per_second,
             hottest_key_text: match &hottest_key {
                 Some(key) => key.describe(),
-                None => explain_no_hot_key(
-                    now.hot_regions.as_deref(),
-                    reads_per_second > 0 || writes_per_second > 0,
-                )
-                .to_owned(),
+                None => explain_no_hot_key(&now.hot_regions, reads_per_second > 0 || writes_per_second > 0)
+                    .to_owned(),
             },
             hottest_key,
-            hot_regions: now.hot_regions.clone().map(|hot| hot.into_iter().map(HotRegionRow::from).collect()),
+            hot_regions: now.hot_regions.iter().cloned().map(HotRegionRow::from).collect(),
         }
     }
 
@@ -323,7 +319,7 @@ impl TopView {
             ("LOAD", format!("{} reads/s, {} writes/s", self.reads_per_second, self.writes_per_second)),
             ("HOTTEST KEY", self.hottest_key_text.clone()),
         ]);
-        if let Some(regions) = self.hot_regions.as_deref().filter(|regions| !regions.is_empty()) {
+        if let regions @ [_, ..] = self.hot_regions.as_slice() {
             let shown = regions.get(..SHOWN_REGIONS).filter(|_| format != Format::Wide).unwrap_or(regions);
             page.push('\n');
             page.push_str(&render_table(shown, format, now_ms));
@@ -391,7 +387,7 @@ mod tests {
         TopSample {
             at: BootTime::ZERO + Duration::from_secs(seconds),
             leader,
-            hot_regions: Some(Vec::new()),
+            hot_regions: Vec::new(),
             nodes: vec![
                 node(1, heartbeats[0]),
                 node(2, heartbeats[1]),
@@ -435,13 +431,6 @@ mod tests {
         (now.nodes[0].rcus_per_second, now.nodes[1].wcus_per_second) = (Some(500), Some(20));
         let view = TopView::between(&sample(10, 1, [100, 100]), &now, 1);
         assert_eq!((view.datanodes[0].node_id, view.reads_per_second, view.writes_per_second), (1, 500, 20));
-    }
-
-    #[test]
-    fn the_hottest_key_is_unknown_under_an_older_leader() {
-        let now = TopSample { hot_regions: None, ..sample(12, 1, [2, 2]) };
-        let page = TopView::between(&sample(10, 1, [0, 0]), &now, 5).render(Format::Table, 0);
-        assert!(page.contains("HOTTEST KEY  Unknown: the leader's version"), "{page}");
     }
 
     #[test]

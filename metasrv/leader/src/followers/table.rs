@@ -19,7 +19,7 @@ const PAGE_SIZE: usize = 4_096;
 pub struct Placement {
     /// The cluster of the region's route.
     pub cluster: ClusterId,
-    /// The datanodes with a copy, normally including the region's leader.
+    /// The datanodes with a copy, normally including the region's writer.
     pub nodes: Vec<NodeId>,
     /// The wanted number of followers of a region outside any keyspace.
     pub followers: u32,
@@ -45,7 +45,7 @@ impl Placement {
 pub struct PlacementTable {
     inner: RwLock<Indexes>,
     /// The regions whose followers cannot load, because their leader is down.
-    leaderless: RwLock<Arc<BTreeSet<RegionId>>>,
+    writerless: RwLock<Arc<BTreeSet<RegionId>>>,
     /// Held from reading a placement's revision until its change is applied.
     pub(crate) writing: tokio::sync::Mutex<()>,
 }
@@ -122,11 +122,11 @@ impl PlacementTable {
 
     /// Sets the regions whose followers cannot load, because their leader is down. No datanode's readiness waits
     /// for them: the leader's datanode may in turn be waiting for that readiness.
-    pub fn set_leaderless(&self, regions: BTreeSet<RegionId>) {
-        *self.leaderless.write() = Arc::new(regions);
+    pub fn set_writerless(&self, regions: BTreeSet<RegionId>) {
+        *self.writerless.write() = Arc::new(regions);
     }
 
-    pub(super) fn leaderless(&self) -> Arc<BTreeSet<RegionId>> {
-        Arc::clone(&self.leaderless.read())
+    pub(super) fn writerless(&self) -> Arc<BTreeSet<RegionId>> {
+        Arc::clone(&self.writerless.read())
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use metasrv_core::detector::SilenceClock;
 use metasrv_core::digest::Digest;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey};
-use metasrv_core::lane::Session;
+use metasrv_core::udp_renewal::Session;
 use metasrv_proto::udp_renewal::{Datagram, Kind};
 
 use super::Leases;

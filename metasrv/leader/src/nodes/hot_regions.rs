@@ -93,7 +93,7 @@ impl NodeTable {
     }
 
     /// Queries the datanodes for the hottest key of each region. Takes at most a second. A key stays unknown
-    /// if its datanode is too old, or does not reply in time.
+    /// if its datanode samples no keys, or does not reply in time.
     pub async fn add_hot_keys(&self, mailbox: &HeartbeatMailbox, regions: &mut [HotRegion]) {
         let mut queries = Vec::new();
         for hot in regions.iter_mut().filter(|hot| hot.keyspace.is_some()) {
@@ -117,7 +117,7 @@ impl NodeTable {
         node: &NodeKey,
         region: RegionId,
     ) -> Option<SampledKey> {
-        // An older datanode would ignore `hot_key_only`, and search its storage for a split key.
+        // A datanode without this capability would ignore `hot_key_only`, and search its storage for a split key.
         let cache = self.nodes.get(node).and_then(|entry| entry.load.hot_keys().clone())?;
         let mut cache = cache.lock().await;
         if let Lookup::Done(key) = cache.lookup(region, self.term.now()) {

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use metasrv_core::detector::{Heartbeats, SilenceClock};
 use metasrv_core::id::Incarnation;
-use metasrv_core::lane;
 use metasrv_core::time::BootTime;
+use metasrv_core::udp_renewal;
 use metasrv_core::udp_renewal::SilenceAction;
 
 use super::port::{PortEvidence, ProbeState};
@@ -19,7 +19,7 @@ pub struct Liveness {
     lost_event: Option<u64>,
     is_seen: bool,
     /// The UDP renewal session of the node's heartbeat stream.
-    udp_session: Option<lane::Session>,
+    udp_session: Option<udp_renewal::Session>,
     last_activity_ms: u64,
     heartbeat_count: u64,
     port_evidence: Sparse<PortEvidence>,
@@ -133,12 +133,12 @@ impl Liveness {
     }
 
     /// Replaces the UDP session of the node's previous stream.
-    pub(crate) fn start_session(&mut self, session: Option<lane::Session>) {
+    pub(crate) fn start_session(&mut self, session: Option<udp_renewal::Session>) {
         self.udp_session = session;
     }
 
     /// Returns the UDP session with this id, to accept a datagram or to change its pace.
-    pub(crate) fn session(&mut self, id: u64) -> Option<&mut lane::Session> {
+    pub(crate) fn session(&mut self, id: u64) -> Option<&mut udp_renewal::Session> {
         self.udp_session.as_mut().filter(|session| session.id == id)
     }
 

@@ -47,7 +47,7 @@ impl Load {
     pub(super) fn rates(&self, region: RegionId, routes: &NodeRegions<Region>) -> Option<RequestRates> {
         self.busiest.get(region).or_else(|| {
             routes.get(&region)?.range()?;
-            // Older datanodes do not report at once that a small load has ended.
+            // A datanode without the SDK may not report at once that a small load has ended.
             let is_idle = self.throughput.is_idle();
             Some(if is_idle { RequestRates::default() } else { self.by_region.get(region).rates() })
         })

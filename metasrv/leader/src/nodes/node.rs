@@ -10,7 +10,7 @@ use metasrv_core::id::{Incarnation, NodeKey, RegionId, Term};
 use metasrv_core::pool::PoolKey;
 use metasrv_core::quarantine::Victim;
 use metasrv_core::region_map::RegionMap;
-use metasrv_core::served::{self, Served};
+use metasrv_core::served::{self, DurableState};
 use metasrv_core::time::BootTime;
 use metasrv_core::unnamed_storage;
 use metasrv_proto::admin::{NodeLeaseRecord, NodeRecord};
@@ -154,7 +154,7 @@ impl Node {
     }
 
     /// Returns the state that the next opener of a region must find in the storage.
-    pub fn served_of(&self, id: RegionId) -> Option<Served> {
+    pub fn served_of(&self, id: RegionId) -> Option<DurableState> {
         let region = self.regions.get(&id)?;
         served::required(region.epoch, region.attributes.served, self.storage.served().get(&id).copied())
     }

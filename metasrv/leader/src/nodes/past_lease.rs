@@ -40,7 +40,7 @@ impl PastLeaseTracker {
         PastLeaseTracker { phase: Phase::AwaitingReport, ..PastLeaseTracker::default() }
     }
 
-    /// Records whether the process declared support for writing past its leases. Older datanodes declare
+    /// Records whether the process declared support for writing past its leases. Datanodes without the SDK may declare
     /// nothing.
     pub fn declare(&mut self, supported: Option<bool>) {
         self.supported = supported.or(self.supported);
@@ -53,7 +53,7 @@ impl PastLeaseTracker {
         } else if self.phase == Phase::Allowed {
             self.ignored = self.ignored.saturating_add(1);
             if self.ignored >= MAX_IGNORED_REPORTS {
-                // An older datanode reveals its lack of support only by ignoring the permission.
+                // A datanode that declared nothing reveals its lack of support only by ignoring the permission.
                 self.supported.get_or_insert(false);
             }
         }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_core::id::{Epoch, Incarnation, RegionId};
-use metasrv_core::served::Served;
+use metasrv_core::served::DurableState;
 use metasrv_proto::admin::{NodeRecord, ServedRegion};
 
 use super::sparse::{Empty, Sparse};
@@ -57,7 +57,7 @@ pub struct StorageInfo {
     /// Whether regions are left on the former storage, and none is on this one.
     pub is_changed: bool,
     /// The newest state that the node has reported for each region.
-    served: BTreeMap<RegionId, Served>,
+    served: BTreeMap<RegionId, DurableState>,
     /// Whether `served` has changed since the node's lease record was queued.
     has_unsaved_states: bool,
 }
@@ -202,12 +202,12 @@ impl Storage {
     }
 
     /// Returns the newest state that the node has reported for each region.
-    pub(crate) fn served(&self) -> &BTreeMap<RegionId, Served> {
+    pub(crate) fn served(&self) -> &BTreeMap<RegionId, DurableState> {
         &self.info.served
     }
 
     /// Records a region's state. Returns whether it is the first one under its epoch.
-    pub(crate) fn record_served(&mut self, region: RegionId, state: Served) -> bool {
+    pub(crate) fn record_served(&mut self, region: RegionId, state: DurableState) -> bool {
         let known = self.info.served.insert(region, state);
         self.info.has_unsaved_states |= known != Some(state);
         known.is_none_or(|known| known.epoch != state.epoch)
@@ -220,7 +220,7 @@ impl Storage {
 
     /// Returns the states that still count, for the lease record.
     pub(super) fn saved_states(&self, is_routed: impl Fn(RegionId, Epoch) -> bool) -> Vec<ServedRegion> {
-        let to_proto = |(id, state): (&RegionId, &Served)| ServedRegion {
+        let to_proto = |(id, state): (&RegionId, &DurableState)| ServedRegion {
             region_id: id.0,
             epoch: state.epoch.0,
             position: state.position,
@@ -241,7 +241,7 @@ impl Storage {
     /// Takes the states from the lease record that an earlier leader wrote.
     pub(super) fn inherit_states(&mut self, saved: &[ServedRegion]) {
         for it in saved {
-            self.info.served.insert(RegionId(it.region_id), Served::new(Epoch(it.epoch), it.position));
+            self.info.served.insert(RegionId(it.region_id), DurableState::new(Epoch(it.epoch), it.position));
         }
     }
 }

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use metasrv_core::guard::Safeguard;
+use metasrv_core::guard::Rule;
 use metasrv_core::health_verdict::Contact;
 use metasrv_core::id::NodeKey;
 use metasrv_core::time::BootTime;
@@ -43,7 +43,7 @@ impl Recovery {
         for entry in self.nodes.iter().filter(|entry| entry.process.abilities().lists_stored_regions) {
             if !done.contains(entry.storage.id())
                 && self.nodes.contact(&entry, now) == Contact::Heard
-                && Safeguard::StoredIdsAreChecked.is_enabled()
+                && Rule::StoredIdsAreChecked.is_enabled()
             {
                 unchecked.entry(Arc::clone(entry.storage.id())).or_default().push(*entry.key());
             }

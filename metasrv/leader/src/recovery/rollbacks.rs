@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use metasrv_core::grant::Reported;
-use metasrv_core::guard::Safeguard;
+use metasrv_core::guard::Rule;
 use metasrv_core::id::{Epoch, NodeKey, RegionId};
 use metasrv_store::snapshot::floors::is_possible_region_id;
 
@@ -104,7 +104,7 @@ impl Recovery {
         let highest = unrouted.iter().map(|region| region.0).filter(|id| is_possible_region_id(*id)).max();
         // A peer without metasrv's protocol extensions (nonce 0) may number its regions itself.
         let is_bound = entry.process.current().is_some_and(|process| process.nonce != 0);
-        let Some(id) = highest.filter(|_| is_bound && Safeguard::ReportedIdsCount.is_enabled()) else {
+        let Some(id) = highest.filter(|_| is_bound && Rule::ReportedIdsCount.is_enabled()) else {
             return;
         };
         let mut status = self.status();

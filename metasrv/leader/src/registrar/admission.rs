@@ -33,7 +33,7 @@ pub struct Handshake<'a> {
     pub storage: &'a str,
     /// Boot id and device of the storage, if it is a local file system.
     pub instance: &'a str,
-    /// Whether the process can write past its leases. `None` for older versions, which do not report this.
+    /// Whether the process can write past its leases. `None` if its handshake does not say.
     pub writes_until_refused: Option<bool>,
     /// The abilities of the process.
     pub abilities: Abilities,

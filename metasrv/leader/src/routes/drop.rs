@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use metasrv_core::catalog;
 use metasrv_core::dropped::DroppedLease;
-use metasrv_core::guard::{self, Rule};
+use metasrv_core::guard::Rule;
 use metasrv_core::id::{ClusterId, Epoch, Incarnation, NodeId, NodeKey, RegionId};
 use metasrv_proto::admin::UnfencedRoute;
 use metasrv_store::schema::event;
@@ -36,7 +36,7 @@ pub struct LastWriter {
 
 impl Routes {
     /// Atomically deletes the routes of up to one batch of regions. `why` is recorded in the
-    /// history. Returns the processes that led the regions.
+    /// history. Returns the processes that owned the regions.
     ///
     /// The next heartbeat response instructs each node to close its dropped regions. With fencing, the
     /// storage rejects the last writers before this function returns.
@@ -115,7 +115,7 @@ impl Routes {
         let to_fence = |(node, region, epoch): &(NodeKey, RegionId, Epoch)| {
             let entry = self.nodes.get(node)?;
             let merged = entry.regions.get(region).and_then(Region::merged_source);
-            let merged = merged.filter(|_| guard::enabled(Rule::DropFencesSource));
+            let merged = merged.filter(|_| Rule::DropFencesSource.is_enabled());
             let is_own = *entry.storage_of(*region) == **entry.storage.id();
             (is_own && self.fencing.must_fence_drops(&entry, self.term.now())).then(|| UnfencedRoute {
                 cluster_id: node.cluster.0,

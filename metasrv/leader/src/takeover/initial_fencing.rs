@@ -9,14 +9,13 @@
 //! | --- | --- |
 //! | every admitted datanode has a storage that fences | the store holds no datanode, and no leader has admitted one |
 //! | later datanodes must have one too, or be exempted | the first leader loads the record before it accepts a stream |
-//! | every replica in the election supports fencing mode | otherwise the mode stays off, and an event names the replica |
 
 use metasrv_base::clock::wall_clock_ms;
 use metasrv_core::id::{Fence, Term};
-use metasrv_proto::admin::{CandidateRecord, EventsRecord, FencingRecord};
+use metasrv_proto::admin::{EventsRecord, FencingRecord};
 use metasrv_store::schema::{event, record};
 use metasrv_store::store::fenced::Write;
-use metasrv_store::store::{Change, Record, StoreError};
+use metasrv_store::store::{Change, StoreError};
 
 use super::candidate::Candidate;
 
@@ -50,27 +49,12 @@ pub(super) async fn prepare_writes(
     let create = |key, value| Write { change: Change::Put { key, value }, expected_mod_revision: 0 };
     // The leader numbers its own history entries from 1.
     let entry = keys.timeline_entry(term.0 << u32::BITS);
-    let history =
-        |event| create(entry, record::encode(&EventsRecord { term: term.0, at_ms, events: vec![event] }));
-    if let Some(replica) = stored.iter().find_map(unsupported_replica) {
-        let why = format!(
-            "initial-fencing is ignored, because {replica} does not support fencing mode. Upgrade that \
-             replica, then run `metactl fencing on`"
-        );
-        tracing::warn!("{why}");
-        return Ok(vec![history(event::fencing_off(&why))]);
-    }
+    let history = EventsRecord { term: term.0, at_ms, events: vec![event::fencing_on(REASON)] };
     tracing::info!(%term, "creating the installation with fencing mode on");
     let fencing =
         FencingRecord { reason: REASON.to_owned(), at_ms, term: term.0, ..FencingRecord::default() };
-    Ok(vec![create(keys.fencing(), record::encode_fencing(&fencing)), history(event::fencing_on(REASON))])
-}
-
-/// Names the owner of an election key, unless that replica is known to support fencing mode.
-fn unsupported_replica(election_key: &Record) -> Option<String> {
-    match record::decode::<CandidateRecord>(election_key) {
-        Ok(replica) if replica.knows_fencing => None,
-        Ok(replica) => Some(format!("replica {} (version {})", replica.name, replica.version)),
-        Err(_) => Some(format!("the replica with the election key {}", election_key.key)),
-    }
+    Ok(vec![
+        create(keys.fencing(), record::encode_fencing(&fencing)),
+        create(entry, record::encode(&history)),
+    ])
 }

@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use metasrv_base::wire;
-use metasrv_core::guard::Rule;
-use metasrv_core::guard::switch::holds;
+use metasrv_core::guard::{Rule, holds};
 use metasrv_core::id::{Fence, NodeKey, Term};
 use metasrv_core::lease::LeadershipLease;
 use metasrv_core::time::BootTime;

@@ -218,7 +218,6 @@ fn parse_queue_entry(stored: &Record) -> QueueEntry {
         term: Term(candidate.term),
         election_ttl: Duration::from_millis(candidate.election_ttl_ms),
         region_lease: Duration::from_millis(candidate.region_lease_ms),
-        takes_begun_term: candidate.takes_begun_term,
     });
     QueueEntry { fence: Fence { key: stored.key.clone(), create_revision: stored.create_revision }, says }
 }

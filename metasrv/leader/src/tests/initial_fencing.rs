@@ -54,14 +54,9 @@ async fn a_replaced_installation_record_does_not_switch_fencing_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_older_replica_in_the_election_keeps_fencing_off() {
-    for (knows_fencing, expected) in [(true, FencingMode::On), (false, FencingMode::Off)] {
-        let store = Arc::new(MemoryStore::default());
-        let other = CandidateRecord { name: "m2".to_owned(), knows_fencing, ..CandidateRecord::default() };
-        write(&store, Change::Put { key: format!("{}/1f", keys().election()), value: encode(&other) }).await;
-        assert_eq!(lead(&store, true).await, expected);
-        let (kind, why) = events(&store).await.remove(0);
-        assert_eq!(kind, format!("fencing_{}", expected.name()));
-        assert_eq!(why.contains("replica m2") && why.contains("metactl fencing on"), !knows_fencing, "{why}");
-    }
+async fn another_replica_in_the_election_is_no_metadata() {
+    let store = Arc::new(MemoryStore::default());
+    let other = CandidateRecord { name: "m2".to_owned(), ..CandidateRecord::default() };
+    write(&store, Change::Put { key: format!("{}/1f", keys().election()), value: encode(&other) }).await;
+    assert_eq!(lead(&store, true).await, FencingMode::On);
 }

@@ -7,7 +7,6 @@ pub mod advertised;
 mod handle;
 mod missing;
 pub mod observer;
-pub mod older_replicas;
 pub mod out_of_space;
 pub mod probe;
 pub mod relief;
@@ -20,8 +19,7 @@ use std::time::Duration;
 use metasrv_base::faults::Faults;
 use metasrv_control::ActiveLeader;
 use metasrv_core::election::{Attempt, Effect, Election, Event, KeySeen, LeaseId, LeaseSeen, Leave, Vitals};
-use metasrv_core::guard::switch::carried;
-use metasrv_core::guard::{Rule, Safeguard};
+use metasrv_core::guard::{Rule, carried};
 use metasrv_core::id::Fence;
 use metasrv_core::time::BootTime;
 use metasrv_leader::{
@@ -167,7 +165,7 @@ impl Elector {
         let answer = *self.vitals.probe_replies.borrow();
         let proof = answer.filter(|answer| leading.is_none() || answer.term == leading);
         let progress =
-            self.candidate.metrics.lags.get().progress_at.filter(|_| Safeguard::ProgressIsProof.is_enabled());
+            self.candidate.metrics.lags.get().progress_at.filter(|_| Rule::ProgressIsProof.is_enabled());
         let proof = proof.map(|proof| proof.received_at).max(progress);
         // A replica that nodes cannot reach does not count as healthy.
         let proof = proof.filter(|_| self.vitals.advertised.is_reachable());

@@ -46,11 +46,11 @@ pub struct ProbeReply {
     pub received_at: BootTime,
     /// The term that the probed replica leads. `None` if it replied `NOT_LEADER`.
     pub term: Option<Term>,
-    /// The age of the cluster's disruption. Zero if there is none, or if the replica is of an older version.
+    /// The age of the cluster's disruption. Zero if there is none.
     pub disrupted_for: Duration,
-    /// The replica's peak lag. Zero if it is of an older version.
+    /// The replica's peak lag.
     pub lag: Duration,
-    /// The last verdict of a leader. `Healthy` if the replica is of an older version.
+    /// The last verdict of a leader.
     pub verdict: Verdict,
     /// The lease that the replica grants, if it has lengthened that.
     pub long_lease: Option<LongLease>,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use metasrv_control::ActiveLeader;
 use metasrv_core::election::Leave;
-use metasrv_core::guard::Safeguard;
+use metasrv_core::guard::Rule;
 use metasrv_core::overload::{BEHIND, Relief};
 use metasrv_leader::Candidate;
 use tokio::sync::watch;
@@ -49,7 +49,7 @@ async fn report(
         let lags = candidate.metrics.lags.get();
         let lag = lags.own.latest().max(lags.own.peak());
         let has_progressed = std::mem::replace(&mut reported, lags.progress_at) < lags.progress_at;
-        let is_due = lag >= BEHIND && has_progressed && Safeguard::SlowLeaderGetsTime.is_enabled();
+        let is_due = lag >= BEHIND && has_progressed && Rule::SlowLeaderGetsTime.is_enabled();
         let Some(term) = leader.borrow().as_ref().map(|leader| leader.leadership().term()) else { continue };
         if is_due && election.check_responsive(lag).is_ok() {
             let standbys = view.borrow().other_addrs();

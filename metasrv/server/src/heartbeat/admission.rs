@@ -6,8 +6,6 @@ use metasrv_leader::{Leader, NotAdmitted};
 use metasrv_proto::meta::HeartbeatRequest;
 use tonic::Status;
 
-use super::service::ReplicaState;
-
 /// Maximum time that a heartbeat waits for its storage's exemption to be stored.
 const EXEMPTION_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -42,30 +40,11 @@ fn refusal(why: NotAdmitted) -> Status {
     }
 }
 
-impl ReplicaState {
-    /// Admits a datanode that does not fence. In fencing mode, exempts its storage first if necessary.
-    pub(super) async fn admit_unfenced(&self, leader: &Leader, storage: &str) -> Result<(), Status> {
-        if !leader.fencing().needs_exemption(storage).map_err(refusal)? {
-            return Ok(());
-        }
-        self.require_exemption_support()?;
-        Box::pin(leader.fencing().request_exemption(storage, EXEMPTION_TIMEOUT)).await;
-        check_unfenced(leader, storage)
+/// Admits a datanode that does not fence. In fencing mode, exempts its storage first if necessary.
+pub(super) async fn admit_unfenced(leader: &Leader, storage: &str) -> Result<(), Status> {
+    if !leader.fencing().needs_exemption(storage).map_err(refusal)? {
+        return Ok(());
     }
-
-    /// Checks that every replica could lead while a storage is exempt from fencing mode.
-    ///
-    /// # Errors
-    /// `FAILED_PRECONDITION`, naming the first replica that is too old.
-    pub fn require_exemption_support(&self) -> Result<(), Status> {
-        let view = self.view.borrow();
-        let older = view.members.iter().find(|member| !member.knows_exemptions && self.election.is_some());
-        older.map_or(Ok(()), |older| {
-            Err(Status::failed_precondition(format!(
-                "replica {} (version {}) cannot lead in fencing mode beside a storage that does not fence. Upgrade \
-                 all replicas, or keep the mode off: `metactl fencing off`",
-                older.name, older.version
-            )))
-        })
-    }
+    Box::pin(leader.fencing().request_exemption(storage, EXEMPTION_TIMEOUT)).await;
+    check_unfenced(leader, storage)
 }

@@ -67,7 +67,7 @@ pub struct StreamSession {
     pub is_bucket: bool,
     /// Whether the node can use the catalog of its storage.
     pub has_catalog: bool,
-    /// Whether the process can keep writing after its leases expire. `None` for an older version.
+    /// Whether the process can keep writing after its leases expire. `None` if its handshake does not say.
     pub writes_until_refused: Option<bool>,
     /// The abilities that the process has declared.
     pub abilities: Abilities,

@@ -345,8 +345,7 @@ impl NodeStream {
             session.note_abilities(request);
             let is_unfenced = node.role == Role::Datanode && !session.abilities.fences;
             if is_unfenced {
-                self.shared
-                    .admit_unfenced(&session.leader, &session.storage)
+                super::admission::admit_unfenced(&session.leader, &session.storage)
                     .await
                     .map_err(StreamEnd::Refused)?;
             }

@@ -88,7 +88,7 @@ impl Bench {
             role: RegionRole::Leader.into(),
             ..RegionStat::default()
         };
-        let held = OpenRegion { role: HeldAs::Leader, epoch: Epoch(3) };
+        let held = OpenRegion { role: HeldAs::Writer, epoch: Epoch(3) };
         let digest = Digest::from_regions((1..=regions).map(|region| (RegionId(region), held)));
         let set =
             RegionSet { digest: digest.sum, count: digest.count, complete: true, ..RegionSet::default() };

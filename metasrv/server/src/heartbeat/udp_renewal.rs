@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use metasrv_core::id::Role;
-use metasrv_core::lane;
+use metasrv_core::udp_renewal;
 use metasrv_leader::DatagramOutcome;
 use metasrv_proto::admin::{Capability, LaneOffer};
 use metasrv_proto::meta::HeartbeatRequest;
@@ -46,12 +46,12 @@ pub(super) fn offer_session(
     let declares = |capability: Capability| handshake.capabilities.contains(&capability.into());
     let is_paced = declares(Capability::LanePace);
     let interval = match is_paced {
-        true => Some(lane::interval(leader.nodes().heartbeat_interval())),
+        true => Some(udp_renewal::interval(leader.nodes().heartbeat_interval())),
         false => leader.pacing().fixed_lane_interval(),
     };
     let offer = shared.udp_secret.filter(|_| declares(Capability::RenewalLane)).zip(interval);
     let id = rand::random();
-    let started = offer.map(|(_, interval)| lane::Session { id, process, interval, sequence: 0 });
+    let started = offer.map(|(_, interval)| udp_renewal::Session { id, process, interval, sequence: 0 });
     leader.leases().start_lane_session(&node, started)?;
     let (secret, interval) = offer?;
     let named = Datagram {

@@ -123,7 +123,7 @@ impl AdminService {
                 "group: must be at most {MAX_GROUP_BYTES} bytes long"
             )));
         }
-        grpc_status::check_followers(&self.shared, request.followers)?;
+        grpc_status::check_followers(request.followers)?;
         let leader = self.leader()?;
         if let Some(dispute) = self.shared.installations.dispute() {
             return Err(Status::failed_precondition(format!(
@@ -158,7 +158,8 @@ impl AdminService {
                     addr: member.addr,
                     version: member.version,
                     started_at_ms: member.started_at_ms,
-                    knows_followers: Some(member.knows_followers),
+                    // Without this flag, `metactl` 0.1.4 refuses `--followers`.
+                    knows_followers: Some(true),
                     commit: member.commit,
                 }
             })

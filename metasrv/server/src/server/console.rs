@@ -29,7 +29,6 @@ pub fn start(parts: &mut ReplicaParts, services: &Routes, closed: watch::Receive
         peers: parts.peers.clone(),
         seeds: vec![advertise_addr.clone()],
         local_services: Some(services.clone()),
-        allow_legacy_calls: certified.is_none(),
     };
     let has_readers = !matches!(access, Access::Denied);
     let (routes, following) =

@@ -17,7 +17,6 @@ use metasrv_base::wire::not_leader_status;
 use metasrv_control::ActiveLeader;
 use metasrv_core::follower::MAX_FOLLOWERS;
 use metasrv_leader::ControlError;
-use metasrv_proto::admin::CandidateRecord;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Response, Status};
 
@@ -51,39 +50,16 @@ fn not_leader(shared: &ReplicaState) -> Status {
     status
 }
 
-/// Checks that every replica supports a feature, as tested by `knows`. `without` describes what an older
-/// replica would do, for the error message.
+/// Validates a number of followers.
 ///
 /// # Errors
-/// Returns `FAILED_PRECONDITION`, naming the first replica that lacks the feature.
-pub fn require_support(
-    shared: &ReplicaState,
-    knows: fn(&CandidateRecord) -> bool,
-    without: &str,
-) -> Result<(), Status> {
-    let view = shared.view.borrow();
-    let older = view.members.iter().find(|member| !knows(member) && shared.election.is_some());
-    older.map_or(Ok(()), |older| {
-        let CandidateRecord { name, version, .. } = older;
-        let why = format!("replica {name} (version {version}) {without}: upgrade all replicas first");
-        Err(Status::failed_precondition(why))
-    })
-}
-
-/// Validates a number of followers. Any number but 0 needs the support of every replica.
-///
-/// # Errors
-/// Returns `INVALID_ARGUMENT` if the number is too high, and `FAILED_PRECONDITION` if a replica is too old.
-pub fn check_followers(shared: &ReplicaState, followers: u32) -> Result<(), Status> {
-    match followers {
-        0 => Ok(()),
-        1..=MAX_FOLLOWERS => {
-            require_support(shared, |member| member.knows_followers, "does not support followers")
-        }
-        _ => Err(Status::invalid_argument(format!(
-            "followers: must be between 0 and {MAX_FOLLOWERS}, not {followers}"
-        ))),
+/// Returns `INVALID_ARGUMENT` if the number is too high.
+pub fn check_followers(followers: u32) -> Result<(), Status> {
+    if followers > MAX_FOLLOWERS {
+        let why = format!("followers: must be between 0 and {MAX_FOLLOWERS}, not {followers}");
+        return Err(Status::invalid_argument(why));
     }
+    Ok(())
 }
 
 /// Validates the length of the reason that an operator gave for a command.

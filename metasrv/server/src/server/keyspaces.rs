@@ -61,9 +61,8 @@ impl KeyspacesService {
 
     async fn handle_create(&self, request: CreateKeyspaceRequest) -> Result<CreateKeyspaceResponse, Status> {
         let (by_sidecar, new) = (request.by_sidecar, validate_create(request)?);
-        grpc_status::check_followers(&self.shared, new.settings.as_ref().map_or(0, |it| it.followers))?;
+        grpc_status::check_followers(new.settings.as_ref().map_or(0, |it| it.followers))?;
         let leader = grpc_status::require_leader(&self.shared)?;
-        grpc_status::require_support(&self.shared, |member| member.knows_ranges, "cannot read keyspaces")?;
         if let Some(dispute) = self.shared.installations.dispute() {
             return Err(Status::failed_precondition(format!(
                 "{dispute}. {}",
@@ -115,7 +114,7 @@ impl KeyspacesService {
         check_name(&request.name).map_err(|unfit| invalid(&unfit))?;
         check_settings(request.auto.unwrap_or_default(), request.weight.unwrap_or_default())?;
         check_zones(request.zones.as_ref().map_or(&[], |zones| &zones.names))?;
-        grpc_status::check_followers(&self.shared, request.followers.unwrap_or_default())?;
+        grpc_status::check_followers(request.followers.unwrap_or_default())?;
         grpc_status::check_reason(&request.reason)?;
         let leader = grpc_status::require_leader(&self.shared)?;
         let changing = async move {

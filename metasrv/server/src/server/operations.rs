@@ -12,7 +12,6 @@ use metasrv_base::actor;
 use metasrv_base::limits::{MAX_RESTART_DURATION, MIN_DURATION_MS};
 use metasrv_control::commands::Command;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey};
-use metasrv_leader::FencingMode;
 use metasrv_proto::admin::operations_server::Operations;
 use metasrv_proto::admin::set_failover_request::Order;
 use metasrv_proto::admin::{
@@ -88,20 +87,6 @@ impl OperationsService {
     ) -> Result<Response<R::Response>, Status> {
         let result = self.send_command(request.into_inner(), check).await;
         grpc_status::count_and_respond(&self.shared, method, result)
-    }
-
-    fn check_fencing_support(&self) -> Result<(), Status> {
-        grpc_status::require_support(
-            &self.shared,
-            |member| member.knows_fencing,
-            "does not support fencing mode",
-        )?;
-        match self.shared.leading() {
-            Some(leader) if !leader.fencing().plan_fencing().exempt.is_empty() => {
-                self.shared.require_exemption_support()
-            }
-            _ => Ok(()),
-        }
     }
 
     /// Adds each region's last reported size to the response, if the store has stats for it.
@@ -272,15 +257,6 @@ impl Operations for OperationsService {
         &self,
         request: Request<SetBalanceRequest>,
     ) -> Result<Response<GetBalanceResponse>, Status> {
-        if request.get_ref().mode != "reset"
-            && let Err(refusal) = grpc_status::require_support(
-                &self.shared,
-                |member| member.knows_balance,
-                "would ignore this setting",
-            )
-        {
-            return grpc_status::count_and_respond(&self.shared, "set_balance", Err(refusal));
-        }
         self.handle_command("set_balance", request, |request| grpc_status::check_reason(&request.reason))
             .await
     }
@@ -289,9 +265,6 @@ impl Operations for OperationsService {
         &self,
         request: Request<SetFollowersRequest>,
     ) -> Result<Response<SetFollowersResponse>, Status> {
-        if let Err(refusal) = grpc_status::check_followers(&self.shared, request.get_ref().followers) {
-            return grpc_status::count_and_respond(&self.shared, "set_followers", Err(refusal));
-        }
         self.handle_command("set_followers", request, check_set_followers).await
     }
 
@@ -335,20 +308,7 @@ impl Operations for OperationsService {
 
     async fn fencing(&self, request: Request<FencingRequest>) -> Result<Response<FencingResponse>, Status> {
         self.shared.admission.require_operator_if(request.get_ref().on.is_some(), &request)?;
-        if request.get_ref().on == Some(true)
-            && let Err(refusal) = self.check_fencing_support()
-        {
-            return grpc_status::count_and_respond(&self.shared, "fencing", Err(refusal));
-        }
-        let mut response = self.handle_command("fencing", request, check_fencing).await?;
-        // In state `off`, the response lists everything that would prevent the switch.
-        if response.get_ref().state == FencingMode::Off.name() {
-            response
-                .get_mut()
-                .waits_for
-                .extend(self.check_fencing_support().err().map(|it| it.message().to_owned()));
-        }
-        Ok(response)
+        self.handle_command("fencing", request, check_fencing).await
     }
 
     async fn check_store(
@@ -488,6 +448,7 @@ fn check_region_list(ids: &[u64], reason: &str) -> Result<(), Status> {
 }
 
 fn check_set_followers(request: &SetFollowersRequest) -> Result<(), Status> {
+    grpc_status::check_followers(request.followers)?;
     let count = request.region_ids.len();
     if (count == 0) == request.group.is_empty() {
         return Err(invalid("region_ids", "give either region ids or a group".to_owned()));

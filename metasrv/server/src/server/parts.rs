@@ -40,7 +40,7 @@ use super::tasks::BackgroundTasks;
 use crate::election::advertised::AdvertisedAddress;
 use crate::election::observer::{self, ElectionView};
 use crate::election::standby::LeaderMonitor;
-use crate::election::{Elector, VitalSigns, older_replicas, out_of_space, probe, relief};
+use crate::election::{Elector, VitalSigns, out_of_space, probe, relief};
 
 /// The components of a replica that are common to etcd mode and embedded mode.
 pub struct ReplicaParts {
@@ -115,8 +115,9 @@ impl ReplicaParts {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             started_at_ms: wall_clock_ms(),
             reserved_term: 0,
-            takes_begun_term: true,
             installation: 0,
+            // Release 0.1.4 refuses the corresponding features beside a replica without these flags.
+            takes_begun_term: true,
             knows_fencing: true,
             knows_ranges: true,
             knows_balance: true,
@@ -236,13 +237,6 @@ impl ReplicaParts {
         let own_listener = local_address(self.config.grpc_addr).to_string();
         let probing = probe::probe(oneself, own_listener, Arc::clone(&clock), answering);
         let probing = tasks.spawn("the self-probe", probing);
-        let older = older_replicas::watch(
-            Arc::clone(&clock),
-            Arc::clone(&self.metrics),
-            leader.clone(),
-            view.clone(),
-        );
-        tasks.spawn("the check for older replicas", older);
         let advertised = Arc::clone(&self.advertised).watch(peers.clone(), leader.clone(), view.clone());
         tasks.spawn("the check of the advertised address", advertised);
 

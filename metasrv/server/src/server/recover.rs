@@ -174,7 +174,6 @@ impl Recoverer {
         if let Some(leader) = leader.as_ref().filter(|_| request.progress_only) {
             return self.progress(leader).await;
         }
-        grpc_status::require_support(&self.shared, |member| member.knows_ranges, "cannot read keyspaces")?;
         let _turn = self.turn.lock().await;
         let has_only_sidecars =
             |leader: &Arc<ActiveLeader>| leader.nodes().iter().all(|node| node.is_sidecar(node.key()));

@@ -129,7 +129,7 @@ impl RouteWatcher {
             }
         };
         if let Some(age) = self.table.age() {
-            // Send stale routes only if there are changes. Older clients treat any complete message as
+            // Send stale routes only if there are changes. A plain gRPC client may treat any complete message as
             // current.
             if self.table.has_updates(&cursor)
                 && let Err(end) = self.send_pending(&mut cursor).await

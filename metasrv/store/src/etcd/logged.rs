@@ -8,7 +8,7 @@
 //! also needs no permission, creates no revision, and is accepted while etcd is out of space.
 
 use etcd_client::{Client, Txn, TxnOp, TxnResponse};
-use metasrv_core::guard::Safeguard;
+use metasrv_core::guard::Rule;
 use tokio::time::Instant;
 
 use super::connection::{ATTEMPT_TIMEOUT, CALL_TIMEOUT, EtcdConnection, kv};
@@ -17,7 +17,7 @@ use crate::store::{Record, StoreError};
 
 /// Returns operations that change nothing, but make etcd log the transaction that has them in either branch.
 pub(super) fn force_log() -> Vec<TxnOp> {
-    Vec::from_iter(Safeguard::ReadsAreLogged.is_enabled().then(|| TxnOp::txn(Txn::new())))
+    Vec::from_iter(Rule::ReadsAreLogged.is_enabled().then(|| TxnOp::txn(Txn::new())))
 }
 
 impl EtcdConnection {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_base::metrics::Metrics;
-use metasrv_core::guard::Safeguard;
+use metasrv_core::guard::Rule;
 use metasrv_core::id::{Fence, Term};
 use metasrv_core::time::{BootTime, Clock};
 use metasrv_proto::admin::FollowerView;
@@ -326,7 +326,7 @@ pub async fn follow<L: Send + Sync + 'static>(
             }
             () = wait_for_pause(&mut paused, true) => None,
             end = async {
-                if has_led && Safeguard::RelistWaitsForCalm.is_enabled() {
+                if has_led && Rule::RelistWaitsForCalm.is_enabled() {
                     drop(tokio::time::timeout(MAX_RELIST_DELAY, wait_for_calm(&mirror.shared.metrics)).await);
                 }
                 list_and_watch(&mirror, source.as_ref()).await

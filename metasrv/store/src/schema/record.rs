@@ -9,8 +9,7 @@
 use std::ops::RangeInclusive;
 
 use metasrv_core::exemption;
-use metasrv_core::guard::Rule;
-use metasrv_core::guard::switch::carried;
+use metasrv_core::guard::{Rule, carried};
 use metasrv_core::id::Term;
 use metasrv_core::stats::Batch;
 use metasrv_proto::admin::{FencingRecord, NodeStat, RouteRecord, StatsRecord, StoredRegionStat};

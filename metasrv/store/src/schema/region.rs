@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::node_regions::Route;
-use metasrv_core::served::Served;
+use metasrv_core::served::DurableState;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{self, RegionPart, RouteRecord};
 use metasrv_proto::key::PackedRange;
@@ -74,25 +74,25 @@ pub struct SharedAttributes {
     /// Whether an operator named the region's datanode, so that no automatic move by count takes the region.
     pub pinned: bool,
     /// The newest state that the region is known to have had under an earlier epoch.
-    pub served: Option<Served>,
+    pub served: Option<DurableState>,
     /// The same for the source of `takes_over`.
-    pub source_served: Option<Served>,
+    pub source_served: Option<DurableState>,
     /// The epoch from which the route has had its range. 0 stands for the route's epoch: see [`Region::range_epoch`].
     pub range_epoch: Epoch,
 }
 
 /// Converts a region's state to its protobuf form.
-pub fn served_to_proto(served: Served) -> admin::Served {
+pub fn served_to_proto(served: DurableState) -> admin::Served {
     admin::Served { epoch: served.epoch.0, position: served.position }
 }
 
-fn served_from_proto(served: admin::Served) -> Served {
-    Served::new(Epoch(served.epoch), served.position)
+fn served_from_proto(served: admin::Served) -> DurableState {
+    DurableState::new(Epoch(served.epoch), served.position)
 }
 
 impl SharedAttributes {
     /// Returns the state that the source of the take-over must have, while there is a take-over.
-    pub fn source_served(&self) -> Option<Served> {
+    pub fn source_served(&self) -> Option<DurableState> {
         self.source_served.filter(|_| self.takes_over.is_some())
     }
 

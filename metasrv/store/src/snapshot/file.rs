@@ -16,8 +16,6 @@
 //! A snapshot is written to a temporary file, synced, read back, and only then renamed. A file with the final
 //! name is therefore always complete, and an earlier file stays intact until the rename.
 
-mod diagnosis;
-
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write as _};
@@ -67,8 +65,6 @@ pub enum FileError {
         path: PathBuf,
         /// Description of the defect in the file.
         why: String,
-        /// A shell command that reads the file on stdin and writes a readable snapshot to stdout, if there is one.
-        filter: Option<String>,
     },
 }
 
@@ -104,7 +100,7 @@ pub fn encode(snapshot: &Snapshot) -> (Vec<u8>, Digest) {
     head.push_str(&format!("body-bytes: {}\n", body.len()));
     let digest = digest(head.as_bytes(), &body);
     let mut bytes = head.into_bytes();
-    bytes.extend(format!("{CHECKSUM_PREFIX}{}\n\n", hex(&digest)).into_bytes());
+    bytes.extend(format!("{CHECKSUM_PREFIX}{}\n\n", const_hex::encode(digest)).into_bytes());
     bytes.extend(body);
     (bytes, digest)
 }
@@ -118,11 +114,11 @@ pub fn decode(bytes: &[u8]) -> Result<(Snapshot, Digest), String> {
     // A file that is cut off within its first line is reported as truncated below.
     if first != FORMAT.as_bytes() && !FORMAT.as_bytes().starts_with(bytes) {
         return Err(match first.strip_prefix(b"metasrv-snapshot: ") {
-            Some(format) => format!(
+            Some(format) if format.iter().all(u8::is_ascii_digit) => format!(
                 "the snapshot has format \"{}\", but this version reads only format 1. Use the metactl that saved it",
                 String::from_utf8_lossy(format.get(..16).unwrap_or(format)).escape_debug()
             ),
-            None => "the file is not a snapshot: its first line is not \"metasrv-snapshot: 1\"".to_owned(),
+            _ => "the file is not a snapshot: its first line is not \"metasrv-snapshot: 1\"".to_owned(),
         });
     }
     let end = bytes.windows(2).take(MAX_HEADER_BYTES).position(|two| two == b"\n\n");
@@ -151,11 +147,11 @@ pub fn decode(bytes: &[u8]) -> Result<(Snapshot, Digest), String> {
         ));
     }
     let digest = digest(summed.as_bytes(), body);
-    if lines.text("sha256")? != hex(&digest) {
+    if lines.text("sha256")? != const_hex::encode(digest) {
         return Err(format!(
             "the file is damaged: its sha256 should be {}, but is {}",
             lines.text("sha256")?,
-            hex(&digest)
+            const_hex::encode(digest)
         ));
     }
     let header = lines.header()?;
@@ -189,7 +185,6 @@ pub fn write(path: &Path, snapshot: &Snapshot, may_replace: bool) -> Result<(u64
             path: path.to_owned(),
             why: "the file reads back differently than it was written, which suggests a faulty disk"
                 .to_owned(),
-            filter: None,
         });
     }
     let renamed = if may_replace { file.persist(path) } else { file.persist_noclobber(path) };
@@ -219,18 +214,9 @@ pub fn read(path: &Path) -> Result<(Snapshot, Digest), FileError> {
 /// Decodes `bytes`, the content of the file at `path`.
 ///
 /// # Errors
-/// [`FileError::Damaged`], which also recognizes a snapshot that was compressed or converted as text.
+/// [`FileError::Damaged`] if the bytes are corrupt, or not a snapshot.
 pub fn decode_file(path: &Path, bytes: &[u8]) -> Result<(Snapshot, Digest), FileError> {
-    decode(bytes).map_err(|why| {
-        let (why, filter) =
-            diagnosis::diagnose(bytes).map_or((why, None), |found| (found.cause, found.filter));
-        FileError::Damaged { path: path.to_owned(), why, filter }
-    })
-}
-
-/// Formats a checksum as lowercase hexadecimal.
-pub fn hex(digest: &[u8]) -> String {
-    digest.iter().map(|byte| format!("{byte:02x}")).collect()
+    decode(bytes).map_err(|why| FileError::Damaged { path: path.to_owned(), why })
 }
 
 fn digest(head: &[u8], body: &[u8]) -> Digest {

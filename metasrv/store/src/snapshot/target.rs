@@ -24,7 +24,7 @@ pub type Target = BTreeMap<String, Vec<u8>>;
 /// | --- | --- |
 /// | `term/current`, `sequence/region` | set to the floors |
 /// | `region/…` | kept, with the floor epoch and the state that their lease record has. Routes of keyspaces are marked, so that the leader compares them with the storage |
-/// | `placement/…` | kept unchanged, because they name no epoch. Followers adopt the floor epoch once the region's leader has reported it |
+/// | `placement/…` | kept unchanged, because they name no epoch. Followers adopt the floor epoch once the region's writer has reported it |
 /// | `installation` | kept, with a new nonce, so that the restored store has its own lineage |
 /// | `backup/recovery` | rewritten, keeping the snapshot's warnings |
 /// | `procedure/…` | omitted, because their epochs are obsolete and the nodes have moved on. Their regions stay where the routes place them |

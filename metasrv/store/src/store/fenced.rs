@@ -16,8 +16,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use metasrv_core::backoff::Backoff;
-use metasrv_core::guard::switch::carried;
-use metasrv_core::guard::{Rule, Safeguard};
+use metasrv_core::guard::{Rule, carried};
 use metasrv_core::id::Fence;
 use metasrv_core::lease::LeadershipLease;
 use metasrv_core::time::{BootTime, Clock};
@@ -222,7 +221,7 @@ impl FencedStore {
 
     fn compare_last_change(&self) -> Option<Compare> {
         let (key, revision) = (self.last_change.as_ref()?.key.clone(), self.last_change());
-        (revision > 0 && Safeguard::WritesNeedLastChange.is_enabled())
+        (revision > 0 && Rule::WritesNeedLastChange.is_enabled())
             .then_some(Compare::ModRevisionAtLeast { key, revision })
     }
 

@@ -51,7 +51,7 @@ impl Frontend {
         Ok(Datanode::new(channel))
     }
 
-    /// Asks whoever leads the region, however long that takes.
+    /// Asks whoever owns the region, however long that takes.
     async fn ask<T>(
         &self,
         region: u64,

@@ -1,12 +1,13 @@
 //! Busy datanodes on the real SDK, against which the simulated ones are checked.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use datanode::prelude::*;
 use metasrv_tests::advertised::open_addr;
 use metasrv_tests::load::node::BUSY_READS;
+use parking_lot::{Mutex, MutexGuard};
 
 /// The state of a fleet's regions, from the SDK's calls of `set_role`.
 #[derive(Default)]
@@ -43,12 +44,16 @@ struct BusyRegions {
 
 impl BusyRegions {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<RegionId, bool>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 }
 
 #[async_trait]
 impl RegionServer for BusyRegions {
+    async fn open_for_writing(&self, request: &datanode::OpenRequest) -> Result<(), RegionError> {
+        self.open(request.region, OpenOptions::new(request.epoch)).await
+    }
+
     async fn open(&self, region: RegionId, _: OpenOptions) -> Result<(), RegionError> {
         self.lock().entry(region).or_default();
         Ok(())
@@ -65,7 +70,7 @@ impl RegionServer for BusyRegions {
     }
 
     async fn set_role(&self, region: RegionId, _: Epoch, role: RegionRole) {
-        let is_writable = role == RegionRole::Leader;
+        let is_writable = role == RegionRole::Writer;
         let Some(was_writable) = self.lock().get_mut(&region).map(|it| std::mem::replace(it, is_writable))
         else {
             return;
@@ -74,7 +79,7 @@ impl RegionServer for BusyRegions {
         self.roles.writable.fetch_sub(was_writable.into(), Ordering::Relaxed);
         self.roles
             .expired
-            .fetch_add((was_writable && role == RegionRole::Follower).into(), Ordering::Relaxed);
+            .fetch_add((was_writable && role == RegionRole::ReadOnly).into(), Ordering::Relaxed);
     }
 
     fn stats(&self) -> Vec<RegionStat> {

@@ -3,12 +3,13 @@
 //! Each datanode has its own stream and its own phase. When the leader is gone, a datanode comes to the next one when its
 //! heartbeat is due. It keeps no idle connection to a standby, and sends no datagrams.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use metasrv_core::time::BootTime;
 use metasrv_tests::wait::now;
+use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -103,7 +104,7 @@ impl Fleet {
 
     /// Returns the latest reason for which a stream or a connection has ended.
     pub fn last_error(&self) -> String {
-        self.progress.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.progress.last_error.lock().clone()
     }
 }
 
@@ -125,7 +126,7 @@ async fn run_connection(mut members: Vec<Member>, replicas: Vec<String>, progres
             Ok(connection) => serve(connection, &mut members, &progress).await,
             Err(error) => Failure::Ended(error.to_string()),
         };
-        *progress.last_error.lock().unwrap_or_else(PoisonError::into_inner) = why.to_string();
+        *progress.last_error.lock() = why.to_string();
         let mut standby = None;
         for member in &mut members {
             (member.stream, member.is_waiting) = (None, false);
@@ -163,7 +164,7 @@ async fn serve(mut connection: SharedConnection, members: &mut [Member], progres
                 Ok(()) => {}
                 Err(why @ Failure::NotLeader(_)) => return why,
                 Err(why) => {
-                    *progress.last_error.lock().unwrap_or_else(PoisonError::into_inner) = why.to_string();
+                    *progress.last_error.lock() = why.to_string();
                     member.stream.take().into_iter().for_each(|stream| connection.close(stream));
                     (member.due, member.is_waiting) = (now() + RETRY, false);
                 }

@@ -7,7 +7,8 @@
 //! | `takeover_ms_after_300k_terms` to `takeover_ms_new_store` | at most 2 |
 //! | `rss_growth_mib_of_largest_message` | at most 64 |
 
-use std::sync::{Arc, Mutex};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _};

@@ -2,7 +2,7 @@
 //! instructions. Their regions are nothing but their epochs, and a keeper each says which it may write to.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_client::{MetaClient, MetaClientConfig};
@@ -44,7 +44,7 @@ impl World {
         let leader = cluster.leader().await;
         let count = usize::try_from(size.nodes).unwrap_or(usize::MAX);
         let leadership = Timing::default().leadership();
-        let ledger = Arc::new(Mutex::new(Ledger::new(count, leadership)));
+        let ledger: SharedLedger = Arc::new(Ledger::new(count, leadership).into());
         let nodes = Nodes::start(size.nodes, &cluster.addrs(), Arc::clone(&ledger), &Place::here()).await;
         let nodes = nodes.unwrap_or_else(|error| panic!("the datanodes do not start: {error}"));
         let config = MetaClientConfig::new(cluster.addrs(), Role::Frontend, 0);

@@ -27,8 +27,8 @@ use self::history::{Counts, Operation, Recording};
 use self::linearizability::Verdict;
 use crate::order::Options;
 use crate::text;
+use crate::workload::Key;
 use crate::workload::client::Client;
-use crate::workload::{Key, lock};
 use crate::world::World;
 use crate::world::outage::{Outage, Target};
 
@@ -92,7 +92,7 @@ pub async fn verify(mut world: World, client: &Client, options: &Options, has_mi
     let read_back = read_back(&mut world, client, options.plant_lost_write, &mut findings).await;
     findings.problems.extend(read_back.err());
 
-    let recording = std::mem::take(&mut *lock(&client.recording));
+    let recording = std::mem::take(&mut *client.recording.lock());
     let checked = tokio::task::spawn_blocking(move || check_histories(recording)).await;
     let (recording, mut in_histories) = checked.expect("the checker does not panic");
     if world.may_lose_writes() {
@@ -126,7 +126,7 @@ async fn read_back(
     plant: bool,
     findings: &mut Findings,
 ) -> Result<(), String> {
-    let keys: Vec<Key> = lock(&client.recording).histories.keys().cloned().collect();
+    let keys: Vec<Key> = client.recording.lock().histories.keys().cloned().collect();
     if plant {
         plant_lost_write(client, keys.first().ok_or("no key was used")?).await?;
     }

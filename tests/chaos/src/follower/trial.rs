@@ -170,7 +170,7 @@ impl Trial {
     }
 
     /// Waits until each datanode is alive, and the leader has reached its port. A refused connection proves a death only then.
-    /// The leader probes only datanodes that lead a region. With fencing mode off, a failover does not depend on the probe.
+    /// The leader probes only datanodes that own a region. With fencing mode off, a failover does not depend on the probe.
     async fn wait_for_probes(&self) -> Result<(), String> {
         self.wait_for_datanodes().await?;
         let fencing = async || self.meta.operations().fencing(FencingRequest::default()).await.map_err(text);

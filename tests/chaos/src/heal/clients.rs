@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_client::{MetaClient, MetaClientConfig, Route, Router};
@@ -15,6 +15,7 @@ use metasrv_tests::http::Client;
 use metasrv_tests::secured::channel;
 use metasrv_tests::wait::{PATIENCE, now};
 use metasrv_tls::ClientTls;
+use parking_lot::Mutex;
 use rand::seq::IndexedRandom as _;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -23,7 +24,7 @@ use tonic::transport::Channel;
 use super::site::{Pool, REGIONS, Site};
 use crate::status::evidence::Evidence;
 use crate::text;
-use crate::workload::{Key, lock};
+use crate::workload::Key;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -73,18 +74,18 @@ impl Clients {
     pub fn discover(&self, site: &Site) {
         let addrs =
             |pool| site.running(pool).into_iter().map(|index| site.members[index].addr.clone()).collect();
-        *lock(&self.addrs) = Pool::ALL.map(|pool| (pool, addrs(pool))).into();
+        *self.addrs.lock() = Pool::ALL.map(|pool| (pool, addrs(pool))).into();
     }
 
     /// Returns the regions of these pools that have taken no write since a time.
     pub fn unwritten(&self, pools: &[Pool], since: BootTime) -> Vec<Slot> {
-        let written_at = lock(&self.written_at);
+        let written_at = self.written_at.lock();
         slots(pools).filter(|slot| written_at.get(slot).is_none_or(|at| *at < since)).collect()
     }
 
     fn record(&self, slot: Slot, began: BootTime, has_succeeded: bool) {
-        lock(&self.evidence).record(&Key::ranged(format!("{slot:?}")), began, has_succeeded, now());
-        lock(&self.written_at).extend(has_succeeded.then_some((slot, began)));
+        self.evidence.lock().record(&Key::ranged(format!("{slot:?}")), began, has_succeeded, now());
+        self.written_at.lock().extend(has_succeeded.then_some((slot, began)));
     }
 
     async fn keep_writing(self: Arc<Self>, slot @ (pool, position): Slot) {
@@ -95,7 +96,7 @@ impl Clients {
             let began = now();
             let has_succeeded = timeout(WRITE_TIMEOUT, self.write(pool, &key)).await == Ok(Some(()));
             self.record(slot, began, has_succeeded);
-            lock(&self.acknowledged).extend(has_succeeded.then_some((pool, key)));
+            self.acknowledged.lock().extend(has_succeeded.then_some((pool, key)));
             sleep(INTERVAL).await;
         }
     }
@@ -112,7 +113,7 @@ impl Clients {
                 return self.router.call_idempotent(key.as_bytes(), WRITE_TIMEOUT, put).await.ok().map(drop);
             }
         };
-        let addr = lock(&self.addrs).get(&pool)?.choose(&mut rand::rng())?.clone();
+        let addr = self.addrs.lock().get(&pool)?.choose(&mut rand::rng())?.clone();
         let reply =
             Client::new(&addr).with_tls(self.http_tls.clone()).request(method, &path, "1").await.ok()?;
         (reply.status == 200).then_some(())
@@ -142,7 +143,7 @@ impl Clients {
 
     /// Returns the number of acknowledged writes that the storages lack, and the number of all.
     pub async fn lost_writes(&self, site: &Site) -> Result<(usize, usize), String> {
-        let acknowledged = lock(&self.acknowledged).clone();
+        let acknowledged = self.acknowledged.lock().clone();
         let keys =
             |of: Pool| acknowledged.iter().filter(move |(pool, _)| *pool == of).map(|(_, key)| key.as_str());
         let (jobs, database) = &site.apps[&Pool::Jobs];

@@ -1,7 +1,7 @@
 //! An isolated world, with datanodes on the SDK, witnesses and a client that creates regions, all in this process.
 
 use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
@@ -65,7 +65,7 @@ impl Trial {
         let mut world = World::start(Setup { is_isolated: true, etcd_arguments, ..Setup::default() }).await?;
         let (place, addrs) = (world.place("nodes")?, world.addrs());
         let ledger: SharedLedger =
-            Arc::new(Mutex::new(Ledger::new(scale.nodes as usize, leadership(ELECTION_TTL))));
+            Arc::new(Ledger::new(scale.nodes as usize, leadership(ELECTION_TTL)).into());
         let nodes = Nodes::start(scale.nodes, &addrs, Arc::clone(&ledger), &place).await?;
         let mut trial =
             Trial { nodes, witnesses: Witnesses::start(&addrs, &ledger), ledger, writer: None, world, scale };

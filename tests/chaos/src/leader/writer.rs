@@ -4,11 +4,12 @@
 //! in any other way (an error, a deadline) is unknown: it may be there once, or not at all.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_proto::admin::admin_client::AdminClient;
 use metasrv_proto::admin::{CreateRegionsRequest, Region};
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
@@ -55,13 +56,13 @@ impl Writer {
     /// Ends it and returns what it was told. A call that is under way stays unknown.
     pub async fn stop(mut self) -> History {
         self.tasks.shutdown().await;
-        self.history.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.history.lock().clone()
     }
 }
 
 async fn write(mut replicas: Vec<AdminClient<Channel>>, nodes: u64, history: Arc<Mutex<History>>) {
     let keep = |reason: &str, outcome: Outcome| {
-        history.lock().unwrap_or_else(PoisonError::into_inner).insert(reason.to_owned(), outcome);
+        history.lock().insert(reason.to_owned(), outcome);
     };
     for number in 1..=u64::MAX {
         let reason = format!("chaos write {number}");

@@ -16,7 +16,8 @@
 pub mod evidence;
 pub mod long_fault;
 
-use std::sync::{Arc, Mutex, OnceLock};
+use parking_lot::Mutex;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use metasrv_tests::figures::Figures;
@@ -25,7 +26,6 @@ use metasrv_tests::wait::now;
 use tokio::task::JoinSet;
 
 use self::evidence::{Evidence, Finding, MAX_PAUSE};
-use crate::workload::lock;
 
 /// Pause between two comparisons.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -58,7 +58,7 @@ pub fn plant(status: PlantedStatus) {
 
 /// Prints the figures of all worlds so far. Returns them, and whether `status` was never wrong.
 pub fn report() -> (Figures, bool) {
-    let (mut figures, [failing, working]) = (Figures::default(), *lock(&SCORES));
+    let (mut figures, [failing, working]) = (Figures::default(), *SCORES.lock());
     for (name, time) in [
         ("long_failure_seconds", failing.compared),
         ("false_healthy_seconds", failing.wrong),
@@ -87,10 +87,10 @@ impl Watch {
             loop {
                 let began = now();
                 tokio::time::sleep(INTERVAL).await;
-                let Some(finding) = lock(&shared).finding(now()) else { continue };
+                let Some(finding) = shared.lock().finding(now()) else { continue };
                 let contradiction = contradiction(finding, &flags).await;
                 if is_confirmed(&shared, finding).await {
-                    let score = &mut lock(&SCORES)[finding as usize];
+                    let score = &mut SCORES.lock()[finding as usize];
                     score.compared += now().since(began);
                     if let Some(status) = contradiction {
                         eprintln!("error: the clients see {finding:?}, but status says: {status}");
@@ -111,7 +111,7 @@ async fn is_confirmed(evidence: &Mutex<Evidence>, finding: Finding) -> bool {
     let since = now() + if finding == Finding::AllWork { MAX_PAUSE } else { Duration::ZERO };
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let (evidence, now) = (lock(evidence), now());
+        let (evidence, now) = (evidence.lock(), now());
         if evidence.finding_since(since, now) == Some(finding) {
             return true;
         }

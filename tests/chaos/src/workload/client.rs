@@ -1,7 +1,7 @@
 //! A client that puts, gets and scans through routers, and records each request in the history of its key.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_client::{CallError, KeyRange, MetaClient, Route, Router, Served};
@@ -10,11 +10,12 @@ use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{GetRequest, KeyValuePair, PutRequest, ScanRequest};
 use metasrv_tests::wait::{PATIENCE, now};
 use metasrv_tests::workload::writer::connection;
+use parking_lot::Mutex;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::registers::{Register, registers_of};
-use super::{KEYSPACES, Key, lock};
+use super::{KEYSPACES, Key};
 use crate::check::history::{Action, Destination, Operation, Outcome, Recording};
 use crate::status::evidence::Evidence;
 use crate::text;
@@ -36,7 +37,7 @@ pub struct Got {
     pub value: Option<u64>,
     /// The datanode that served the get.
     pub node: u64,
-    /// Whether another datanode led the region, both before and after the get.
+    /// Whether another datanode owned the region, both before and after the get.
     pub by_follower: bool,
 }
 
@@ -96,7 +97,7 @@ impl Client {
         let mut send = |route: Route| {
             let (attempt, response) = self.send_put(key, route);
             if let Some(previous) = last.replace(attempt) {
-                lock(&self.recording).conclude(key, previous, Outcome::Refused, self.elapsed());
+                self.recording.lock().conclude(key, previous, Outcome::Refused, self.elapsed());
             }
             response
         };
@@ -106,9 +107,9 @@ impl Client {
         };
         // The router promises that every error but `Failed` means that nothing was written.
         if let (Err(CallError::TimedOut { .. } | CallError::Busy { .. }), Some(last)) = (&result, last) {
-            lock(&self.recording).conclude(key, last, Outcome::Refused, self.elapsed());
+            self.recording.lock().conclude(key, last, Outcome::Refused, self.elapsed());
         }
-        lock(&self.evidence).record(key, began, result.is_ok(), now());
+        self.evidence.lock().record(key, began, result.is_ok(), now());
         result.map(drop)
     }
 
@@ -117,7 +118,7 @@ impl Client {
         let (began, send) = (now(), |route| self.send_put(key, route).1);
         let result =
             self.routers[key.keyspace].call_idempotent(key.name.as_bytes(), self.timeout, send).await;
-        lock(&self.evidence).record(key, began, result.is_ok(), now());
+        self.evidence.lock().record(key, began, result.is_ok(), now());
         result
     }
 
@@ -146,7 +147,7 @@ impl Client {
                 Some(Duration::ZERO) => Action::AnyCopyRead(value),
                 Some(max_age) => Action::BoundedGet(value, max_age),
             };
-            lock(&self.recording).push(key, Operation { start, end: self.elapsed(), action, destination });
+            self.recording.lock().push(key, Operation { start, end: self.elapsed(), action, destination });
             Ok((value, route.node_id))
         };
         let (router, name) = (&self.routers[key.keyspace], key.name.as_bytes());
@@ -160,7 +161,7 @@ impl Client {
             }
         };
         let by_follower = max_age.is_some() && leader_before != Some(node) && leader() != Some(node);
-        let counts = &mut lock(&self.recording).counts;
+        let counts = &mut self.recording.lock().counts;
         counts.gets += 1;
         counts.follower_gets += u64::from(by_follower);
         Ok(Got { value, node, by_follower })
@@ -190,7 +191,7 @@ impl Client {
                 break;
             };
             let is_left = |register: &Register| scan.rest().is_some_and(|rest| rest.has(&register.place));
-            let mut recording = lock(&self.recording);
+            let mut recording = self.recording.lock();
             for Register { key, .. } in registers.iter().filter(|it| before.has(&it.place) && !is_left(it)) {
                 let value = values.get(key.name.as_bytes()).copied();
                 let action = if at_follower { Action::AnyCopyRead(value) } else { Action::Scan(value) };
@@ -200,7 +201,7 @@ impl Client {
                 values.keys().filter(|name| registers.iter().all(|it| it.key.name.as_bytes() != *name));
             recording.foreign_keys.extend(foreign.map(|name| name.escape_ascii().to_string()));
         }
-        lock(&self.recording).counts.scans += 1;
+        self.recording.lock().counts.scans += 1;
         Ok(())
     }
 
@@ -212,10 +213,10 @@ impl Client {
         route: Route,
     ) -> (usize, impl Future<Output = Result<Destination, Status>>) {
         let (attempt, value) =
-            lock(&self.recording).begin_put(key, self.elapsed(), Destination::from_route(&route));
+            self.recording.lock().begin_put(key, self.elapsed(), Destination::from_route(&route));
         let response = async move {
             let writer = self.store(route, key, value).await?;
-            lock(&self.recording).conclude(key, attempt, Outcome::Acknowledged, self.elapsed());
+            self.recording.lock().conclude(key, attempt, Outcome::Acknowledged, self.elapsed());
             Ok(writer)
         };
         (attempt, response)
@@ -281,7 +282,7 @@ impl Client {
     }
 
     fn datanode(&self, route: &Route) -> Result<KeyValueClient<Channel>, Status> {
-        let mut channels = lock(&self.channels);
+        let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(&route.node_addr) {
             return Ok(KeyValueClient::new(channel.clone()));
         }
@@ -305,10 +306,12 @@ struct Page {
     at_follower: bool,
 }
 
-/// Returns the route with one of its followers in the place of its leader.
+/// Returns the route with one of its followers in the place of its writer.
 fn route_to_follower(route: &Route, pick: usize) -> Option<Route> {
     let follower = &route.followers[pick.checked_rem(route.followers.len())?];
-    Some(Route { node_id: follower.node_id, node_addr: Arc::clone(&follower.node_addr), ..route.clone() })
+    let mut route = route.clone();
+    (route.node_id, route.node_addr) = (follower.node_id, Arc::clone(&follower.node_addr));
+    Some(route)
 }
 
 fn decode(value: &[u8]) -> u64 {

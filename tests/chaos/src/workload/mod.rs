@@ -5,8 +5,6 @@ pub mod readers;
 pub mod registers;
 pub mod writers;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use metasrv_proto::admin::{CreateKeyspaceRequest, KeyspaceSettings};
 
 use crate::world::World;
@@ -49,8 +47,4 @@ pub async fn create_keyspace(
     };
     let created = world.meta.keyspaces().create(request).await;
     created.map(drop).map_err(|error| format!("cannot create keyspace {name}: {error}"))
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -2,7 +2,8 @@
 //!
 //! A read looks for the newest put that its bound obliges it to see. The read is too stale if that put is missing.
 
-use std::sync::{Arc, Mutex};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_client::CallError;
@@ -12,7 +13,6 @@ use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
 use super::client::{Client, Got};
-use super::lock;
 use super::writers::{WriterLog, Writers, key_of};
 
 /// The bound of the reads whose pause and spread are measured, and of a session's reads.
@@ -29,7 +29,7 @@ const SESSION_PAUSE: Duration = Duration::from_millis(50);
 pub struct Read {
     /// The datanode that served the read.
     pub node: u64,
-    /// Whether another datanode led the region, both before and after the read.
+    /// Whether another datanode owned the region, both before and after the read.
     pub by_follower: bool,
     /// Whether the read saw the put that it looked for.
     pub has_put: bool,
@@ -99,12 +99,12 @@ impl Readers {
             for &bound in bounds.iter().cycle() {
                 ticks.tick().await;
                 while reads.try_join_next().is_some() {}
-                let number = lock(&ledger)[writer].acknowledged_before(now().before(bound));
+                let number = ledger.lock()[writer].acknowledged_before(now().before(bound));
                 let (client, log, name) = (client.clone(), Arc::clone(&log), name.clone());
                 reads.spawn(async move {
                     let Ok(read) = read(&client, &name, number, bound).await else { return };
                     // Puts count from 1. Before the first one is due, any result is within the bound.
-                    lock(&log).bounded.push(Read { has_put: read.has_put || number == 0, ..read });
+                    log.lock().bounded.push(Read { has_put: read.has_put || number == 0, ..read });
                 });
             }
         });
@@ -123,7 +123,7 @@ impl Readers {
                     if !read.has_put {
                         println!("  {name} missed its own put {number}: {read:?}");
                     }
-                    lock(&log).own.push(read);
+                    log.lock().own.push(read);
                 }
             }
         });
@@ -131,6 +131,6 @@ impl Readers {
 
     /// Returns a copy of the results so far.
     pub fn log(&self) -> ReadLog {
-        lock(&self.log).clone()
+        self.log.lock().clone()
     }
 }

@@ -1,18 +1,19 @@
 //! A workload of clients that put, get and scan a small, fixed set of keys in two keyspaces.
 
 use std::collections::HashMap;
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use metasrv_client::Route;
 use metasrv_proto::key::place;
 use metasrv_tests::wait::now;
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::task::JoinSet;
 
 use super::client::Client;
-use super::{KEYSPACES, Key, create_keyspace, lock};
+use super::{KEYSPACES, Key, create_keyspace};
 use crate::world::World;
 
 /// Registers in each keyspace. Few enough that clients often meet on one, and that one scan page holds a whole region.
@@ -191,7 +192,7 @@ impl User {
     /// Records the register's current route. Returns the route that it had before it last changed its datanode or region.
     fn former_route(&self, register: &Register) -> Option<Route> {
         let route = self.client.locate(&register.key).ok()?;
-        let mut seen = lock(&self.seen);
+        let mut seen = self.seen.lock();
         let (last, former) = seen.entry(register.index).or_insert_with(|| (route.clone(), None));
         let has_moved = (last.node_id, last.region_id) != (route.node_id, route.region_id);
         let previous = std::mem::replace(last, route);

@@ -1,6 +1,7 @@
 //! A workload of writers that put at a fixed interval, and the ledger from which pauses and downtime are computed.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_core::time::BootTime;
@@ -9,8 +10,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
+use super::Key;
 use super::client::Client;
-use super::{Key, lock};
 use crate::check::history::Destination;
 
 /// Time limit of one call. The next call uses the current route.
@@ -111,7 +112,7 @@ impl Writers {
                             Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
                         }
                     };
-                    lock(&ledger)[index].puts.push(Put { began, acknowledged: now(), by });
+                    ledger.lock()[index].puts.push(Put { began, acknowledged: now(), by });
                 }
             });
         }
@@ -125,7 +126,7 @@ impl Writers {
 
     /// Locks the history of each writer.
     pub fn ledger(&self) -> MutexGuard<'_, Vec<WriterLog>> {
-        lock(&self.ledger)
+        self.ledger.lock()
     }
 
     /// Returns the sum of [`WriterLog::downtime`] over all writers.

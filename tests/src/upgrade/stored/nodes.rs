@@ -2,16 +2,17 @@
 //! them, so that a migration stays where it is.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use datanode::{
-    Epoch, HeartbeatTask, HeartbeatTaskOptions, OpenAs, OpenOptions, RegionError, RegionId, RegionRole,
-    RegionServer, RegionStat,
+    Epoch, HeartbeatTask, HeartbeatTaskOptions, OpenOptions, OpenRequest, Position, RegionError, RegionId,
+    RegionRole, RegionServer, RegionStat,
 };
 use metasrv_client::{MetaClient, MetaClientConfig};
 use metasrv_proto::meta::Role;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 /// What can be made to stand still.
@@ -94,7 +95,7 @@ struct Regions {
 
 impl Regions {
     fn open_ones(&self) -> MutexGuard<'_, BTreeMap<RegionId, Epoch>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 
     async fn passes(&self, call: Call, region: RegionId) {
@@ -106,9 +107,7 @@ impl Regions {
 #[async_trait]
 impl RegionServer for Regions {
     async fn open(&self, region: RegionId, options: OpenOptions) -> Result<(), RegionError> {
-        if options.kind == OpenAs::Candidate {
-            self.passes(Call::Open, region).await;
-        }
+        self.passes(Call::Open, region).await;
         self.open_ones().insert(region, options.epoch);
         Ok(())
     }
@@ -132,14 +131,16 @@ impl RegionServer for Regions {
         self.open_ones().keys().map(stat).collect()
     }
 
-    async fn downgrade(&self, region: RegionId, _: Epoch) -> Result<u64, RegionError> {
+    async fn end_writes(&self, region: RegionId, _: Epoch) -> Result<Option<Position>, RegionError> {
         self.passes(Call::Downgrade, region).await;
-        Ok(7)
+        Ok(Position::new(7))
     }
 
-    async fn upgrade(&self, region: RegionId, epoch: Epoch) -> Result<(), RegionError> {
-        self.passes(Call::Upgrade, region).await;
-        self.open_ones().insert(region, epoch);
+    async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
+        if request.is_upgrade {
+            self.passes(Call::Upgrade, request.region).await;
+        }
+        self.open_ones().insert(request.region, request.epoch);
         Ok(())
     }
 }

@@ -268,7 +268,7 @@ fn after_an_accepted_loss_a_follower_drops_the_lost_pairs() {
     std::fs::remove_dir_all(pair.place.path().join("1")).unwrap();
     assert!(matches!(pair.follower.tail(Epoch(1), None), Err(KeyValueError::Missing { .. })));
     let next = pair.store(1, 3);
-    next.lead_accepting_loss(Epoch(2)).unwrap();
+    next.open_accepting_loss(Epoch(2)).unwrap();
     put(&next, 2, "b");
     assert_eq!((followed(&pair.follower, 2).as_str(), loads(&pair.follower)), ("b", 2));
 }
@@ -278,7 +278,7 @@ fn after_an_accepted_loss_a_follower_drops_the_lost_pairs() {
 fn a_follower_that_is_promoted_with_an_accepted_loss_builds_on_the_files() {
     let pair = Pair::new();
     pair.damage(1);
-    pair.follower.lead_accepting_loss(Epoch(2)).unwrap();
+    pair.follower.open_accepting_loss(Epoch(2)).unwrap();
     put(&pair.follower, 2, "b");
     assert_eq!([keys_in(&pair.follower, None), keys_in(&pair.led(1, 3, 3), None)], ["b", "b"]);
 }

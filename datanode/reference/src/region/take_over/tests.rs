@@ -77,7 +77,7 @@ impl Shared {
         let source = request.take_over.as_ref().map(|part| self.store(node, part.from.0));
         if request.loss_accepted {
             source.iter().try_for_each(|source| store.record_older_take_over(request, source))?;
-            store.lead_accepting_loss(request.epoch)?;
+            store.open_accepting_loss(request.epoch)?;
         } else {
             store.lead(request.epoch)?;
         }

@@ -21,7 +21,7 @@ struct Node {
 
 impl Node {
     fn store(&self, region: RegionId) -> Arc<RegionStore> {
-        let mut stores = self.stores.lock().unwrap();
+        let mut stores = self.stores.lock();
         let new = || {
             let owner = Owner { node: self.process.number, directory: self.process.number };
             let pauses = self.process.pauses.clone();
@@ -62,7 +62,7 @@ fn records(store: &RegionStore) -> Vec<Record> {
 impl Connection for Node {
     async fn open(&self, region: RegionId, epoch: Epoch) -> Result<Vec<Record>, Failure> {
         let found = self.on_store(region, move |store| store.lead(epoch).map(|()| records(store))).await?;
-        self.led.lock().unwrap().insert(region, epoch);
+        self.led.lock().insert(region, epoch);
         Ok(found)
     }
 
@@ -87,7 +87,7 @@ impl Connection for Node {
             store.finish_open(&request, source.as_deref()).map(|()| records(store))
         };
         let found = self.on_store(region, open).await?;
-        self.led.lock().unwrap().insert(region, epoch);
+        self.led.lock().insert(region, epoch);
         Ok(found)
     }
 
@@ -106,7 +106,7 @@ impl Connection for Node {
 
     async fn read(&self, region: RegionId) -> Result<Vec<Record>, Failure> {
         // Read first and confirm the epoch afterwards, as a `ReadGuard` does.
-        let epoch = self.led.lock().unwrap().get(&region).copied().unwrap_or_default();
+        let epoch = self.led.lock().get(&region).copied().unwrap_or_default();
         let found = self.on_store(region, |store| Ok(records(store))).await?;
         let newest = self.newest_epoch(region).await?;
         if newest == epoch { Ok(found) } else { Err(Failure::Refused { newest }) }

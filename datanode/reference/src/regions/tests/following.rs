@@ -15,9 +15,9 @@ fn has(regions: &Regions, key: &[u8]) -> bool {
 /// Returns the leader of epoch 1, which has written the key `a`, and its follower.
 async fn leader_and_follower(place: &std::path::Path) -> (Regions, Regions) {
     let (leader, follower) = (regions(place, 1), regions(place, 2));
-    leader.open(REGION, OpenOptions::leader(Epoch(1))).await.unwrap();
+    leader.open_for_writing(&OpenRequest::new(REGION, Epoch(1))).await.unwrap();
     put(&leader, 1, b"a");
-    follower.open(REGION, OpenOptions::candidate(Epoch(1))).await.unwrap();
+    follower.open(REGION, OpenOptions::new(Epoch(1))).await.unwrap();
     (leader, follower)
 }
 
@@ -29,12 +29,12 @@ async fn a_leader_and_its_follower_change_places_without_a_load() {
     let following = second.abilities().following.unwrap();
     assert_eq!(following.follow(REGION, Epoch(1), None).await, Ok(FollowOutcome::Current));
     assert!(has(&second, b"b"));
-    second.open(REGION, OpenOptions::candidate(Epoch(1))).await.unwrap();
+    second.open(REGION, OpenOptions::new(Epoch(1))).await.unwrap();
     assert_eq!((first.stats().len(), second.stats().len()), (1, 0));
 
     second.open_for_writing(&OpenRequest::new(REGION, Epoch(2))).await.unwrap();
     assert_eq!(second.stats()[0].rcus, 0, "reads of the follower are no load of the writer");
-    first.open(REGION, OpenOptions::candidate(Epoch(2))).await.unwrap();
+    first.open(REGION, OpenOptions::new(Epoch(2))).await.unwrap();
     put(&second, 2, b"c");
     assert_eq!(first.follow(REGION, Epoch(2), None).await, Ok(FollowOutcome::Current));
     assert!(has(&first, b"c") && first.stats().is_empty());
@@ -42,7 +42,7 @@ async fn a_leader_and_its_follower_change_places_without_a_load() {
 
     first.close(REGION).await.unwrap();
     assert!(first.follow(REGION, Epoch(2), None).await.is_err());
-    first.open(REGION, OpenOptions::candidate(Epoch(2))).await.unwrap();
+    first.open(REGION, OpenOptions::new(Epoch(2))).await.unwrap();
     assert_eq!(first.loads(), 1);
 }
 
@@ -71,9 +71,9 @@ async fn a_dropped_follow_does_not_disturb_a_promotion() {
         let next = u64::from(epoch) + 1;
         put(&leader, next - 1, &[epoch]);
         drop(follower.follow(REGION, Epoch(next - 1), None).now_or_never());
-        follower.upgrade(REGION, Epoch(next)).await.unwrap();
+        follower.open_for_writing(&OpenRequest::new(REGION, Epoch(next))).await.unwrap();
         assert!((1..=epoch).all(|key| has(&follower, &[key])));
-        leader.open(REGION, OpenOptions::candidate(Epoch(next))).await.unwrap();
+        leader.open(REGION, OpenOptions::new(Epoch(next))).await.unwrap();
         std::mem::swap(&mut leader, &mut follower);
     }
     assert_eq!(leader.loads() + follower.loads(), 1);
@@ -85,7 +85,7 @@ async fn a_refresh_does_not_vouch_for_a_candidate_of_another_epoch() {
     let (place, hour) = (tempfile::tempdir().unwrap(), Duration::from_secs(3_600));
     let (leader, candidate) = leader_and_follower(place.path()).await;
     candidate.refresh(REGION, Epoch(1), hour).await.unwrap();
-    leader.upgrade(REGION, Epoch(2)).await.unwrap();
+    leader.open_for_writing(&OpenRequest::new(REGION, Epoch(2))).await.unwrap();
     put(&leader, 2, b"b");
     for (epoch, is_found) in [(1, false), (2, true)] {
         candidate.refresh(REGION, Epoch(epoch), hour).await.unwrap();

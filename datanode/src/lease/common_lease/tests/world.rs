@@ -32,6 +32,9 @@ pub(super) struct IdleRegionServer;
 
 #[async_trait]
 impl RegionServer for IdleRegionServer {
+    async fn open_for_writing(&self, _: &crate::OpenRequest) -> Result<(), RegionError> {
+        Ok(())
+    }
     async fn open(&self, _: RegionId, _: OpenOptions) -> Result<(), RegionError> {
         Ok(())
     }
@@ -84,7 +87,7 @@ pub(super) fn held(stat: &meta::RegionStat) -> OpenRegion {
     let role = match (stat.candidate, stat.role()) {
         (true, _) => HeldAs::Candidate,
         (false, meta::RegionRole::DowngradingLeader) => HeldAs::Downgraded,
-        (false, _) => HeldAs::Leader,
+        (false, _) => HeldAs::Writer,
     };
     OpenRegion { role, epoch: Epoch(stat.epoch) }
 }
@@ -188,7 +191,7 @@ impl KeeperAndLeader {
     /// Returns the region's write deadline according to the keeper.
     pub(super) fn write_deadline(&self, region: u64) -> BootTime {
         let open = self.keeper.region(RegionId(region));
-        let open = open.filter(|open| open.reported_state().role == HeldAs::Leader);
+        let open = open.filter(|open| open.reported_state().role == HeldAs::Writer);
         open.map_or(BootTime::ZERO, |open| open.until())
     }
 }

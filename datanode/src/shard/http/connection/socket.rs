@@ -19,7 +19,7 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::super::budget::{Account, SMALL_BYTES};
+use super::super::meter::{ConnectionMeter, SMALL_BYTES};
 use super::watchdog::Watchdog;
 use super::{LINGER_SILENCE, LINGER_TIMEOUT, Silence, UNSENT_BYTES};
 use crate::tls::dial::Wire;
@@ -208,7 +208,7 @@ pub struct Accepted {
     pub ends_response: Arc<AtomicBool>,
     resets_on_close: bool,
     is_shut_down: bool,
-    account: Option<Arc<Account>>,
+    meter: Option<Arc<dyn ConnectionMeter>>,
     /// Whether the last write had to wait.
     is_blocked: bool,
 }
@@ -258,9 +258,9 @@ impl Closer {
 }
 
 impl Accepted {
-    pub fn new(stream: Box<dyn Stream>, account: Option<Arc<Account>>) -> (Accepted, Closer) {
+    pub fn new(stream: Box<dyn Stream>, meter: Option<Arc<dyn ConnectionMeter>>) -> (Accepted, Closer) {
         Silence::CLIENT.apply(&stream);
-        if account.is_some() {
+        if meter.is_some() {
             // Setting the option fails only on a connection that is already closed.
             let _ = SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES);
         }
@@ -269,7 +269,7 @@ impl Accepted {
             (oneshot::channel(), Default::default());
         let stream = Some((stream, closer));
         (
-            Accepted { stream, watchdog, ends_response, resets_on_close, is_shut_down, account, is_blocked },
+            Accepted { stream, watchdog, ends_response, resets_on_close, is_shut_down, meter, is_blocked },
             Closer(dropped),
         )
     }
@@ -287,8 +287,8 @@ impl Accepted {
             SockRef::from(&*self.stream()?).set_linger(Some(Duration::ZERO))?;
         }
         let polled = write(self.stream()?, cx);
-        if let Some(account) = self.account.as_ref().filter(|_| self.is_blocked || polled.is_pending())
-            && !account.record_write(polled.is_pending().then(|| cx.waker()))
+        if let Some(meter) = self.meter.as_ref().filter(|_| self.is_blocked || polled.is_pending())
+            && !meter.record_write(polled.is_pending().then(|| cx.waker()))
         {
             self.is_blocked = true;
             return Poll::Ready(Err(ErrorKind::ConnectionAborted.into()));
@@ -307,7 +307,7 @@ impl AsyncRead for Accepted {
         let before = buffer.filled().len();
         let polled = poll_read_little(self.stream()?, cx, buffer);
         if polled.is_ready()
-            && self.account.as_ref().is_some_and(|it| !it.record_read(&buffer.filled()[before..]))
+            && self.meter.as_ref().is_some_and(|it| !it.record_read(&buffer.filled()[before..]))
         {
             buffer.set_filled(before);
             return Poll::Ready(Err(ErrorKind::OutOfMemory.into()));

@@ -55,7 +55,7 @@ impl Database {
 impl Memory {
     /// Returns the number of entries in all logs.
     pub fn logged_changes(&self) -> usize {
-        self.database.lock().unwrap().logs.values().map(|log| log.entries.len()).sum()
+        self.database.lock().logs.values().map(|log| log.entries.len()).sum()
     }
 }
 
@@ -64,7 +64,7 @@ impl ChangeLog<Tx> for Memory {
     async fn raise_and_inherit(&self, claim: Claim, range: &KeyRange) -> Result<bool> {
         let replaced = self.database()?.page(claim.region, None).epoch;
         self.raise(claim).await?;
-        let (inherits_any_log, mut database) = (self.link().inherits_any_log, self.database.lock().unwrap());
+        let (inherits_any_log, mut database) = (self.link().inherits_any_log, self.database.lock());
         let Some(log) = database.logs.get_mut(&claim.region).filter(|log| log.range == *range) else {
             return Ok(false);
         };

@@ -4,7 +4,7 @@ use async_trait::async_trait;
 
 use super::{Database, Memory, Tx};
 use crate::shard::{Claim, Error, KeyRange, Result, Serial, Serials, Store as _};
-use crate::{Epoch, RegionId, Served};
+use crate::{DurableState, Epoch, RegionId};
 
 #[derive(Clone)]
 pub struct StoredSerial {
@@ -21,8 +21,8 @@ impl Database {
         stored.map_or(Serial::NONE, |it| Serial::new(it.number, false))
     }
 
-    pub(super) fn stored_state(&self, region: RegionId) -> Served {
-        self.serials.get(&region).map(|it| Served::new(it.claim.epoch, it.number)).unwrap_or_default()
+    pub(super) fn stored_state(&self, region: RegionId) -> DurableState {
+        self.serials.get(&region).map(|it| DurableState::new(it.claim.epoch, it.number)).unwrap_or_default()
     }
 
     pub(super) fn advance_serial(&mut self, claim: Claim, number: u64) -> Result<()> {
@@ -75,7 +75,7 @@ impl Serials<Tx> for Memory {
         Ok((self.newest_epoch(claim.region).await?, self.database()?.serial(claim)))
     }
 
-    async fn stored_state(&self, region: RegionId) -> Result<Served> {
+    async fn stored_state(&self, region: RegionId) -> Result<DurableState> {
         Ok(self.database()?.stored_state(region))
     }
 

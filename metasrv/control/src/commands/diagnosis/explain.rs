@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 use metasrv_base::format::{format_count, format_duration};
 use metasrv_core::detector::Health;
-use metasrv_core::failover::{BlockReason, Situation, plan_with_followers};
+use metasrv_core::failover::{BlockReason, Situation, plan};
 use metasrv_core::failover_brake::PauseReason;
 use metasrv_core::follower::FollowerState;
 use metasrv_core::id::{NodeId, NodeKey, RegionId};
@@ -204,7 +204,7 @@ fn describe_failover(
         candidates,
         groups,
     };
-    let plan = plan_with_followers(&situation, &successors, now);
+    let plan = plan(&situation, &successors, now);
     let mut verdict = match (plan.takeovers.first(), plan.stays.first()) {
         (Some(takeover), _) => {
             format!("the region is about to fail over to datanode {}: {}", takeover.to, takeover.by)

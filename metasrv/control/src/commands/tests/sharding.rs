@@ -513,7 +513,7 @@ async fn queries_for_hot_keys_are_shared_and_limited() {
         regions.iter().filter(|hot| hot.hot_key.is_some()).count()
     };
     let enable = || report(&world.leader, 1, Detail::HotKeysWithEmptyCache);
-    assert_eq!((count_keys().await, stream.len()), (0, 0), "an older datanode gets no query");
+    assert_eq!((count_keys().await, stream.len()), (0, 0), "a datanode without the capability gets no query");
 
     enable();
     let reply_three_times = async {

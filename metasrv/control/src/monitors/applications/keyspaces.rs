@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_base::conditions::Kind;
-use metasrv_core::guard::Safeguard;
+use metasrv_core::guard::Rule;
 use metasrv_core::time::BootTime;
 use metasrv_leader::{KnownKeyspace, Leader};
 
@@ -46,9 +46,9 @@ impl KeyspaceCheck {
                     );
                     continue;
                 }
-                None if !Safeguard::KeyspaceMustExist.is_enabled() => continue,
+                None if !Rule::KeyspaceMustExist.is_enabled() => continue,
                 None => (Kind::KeyspaceMissing, "does not exist"),
-                Some(_) if !Safeguard::KeyspaceMustBeOwn.is_enabled() => continue,
+                Some(_) if !Rule::KeyspaceMustBeOwn.is_enabled() => continue,
                 Some(id) => match self
                     .searched
                     .entry(*id)

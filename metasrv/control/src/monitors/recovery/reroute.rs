@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use metasrv_core::guard::Safeguard;
+use metasrv_core::guard::Rule;
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_leader::{Leader, Node, RelocateError, RouteEdit};
 use metasrv_proto::admin::RecoveryRecord;
@@ -84,7 +84,7 @@ pub async fn raise_and_mark(leader: &Leader, floor: Epoch) -> Result<(), Relocat
     let change = |_: &Node, route: &Region, common: SharedAttributes| {
         // Restarts and failovers since the rollback may have raised the route's own epoch above that of a lost split.
         let range_epoch = route.range_epoch();
-        let mark = if Safeguard::RollbackComparesRanges.is_enabled() { range_epoch } else { route.epoch };
+        let mark = if Rule::RollbackComparesRanges.is_enabled() { range_epoch } else { route.epoch };
         let restored =
             if route.range().is_none() || route.awaits_recovery() { common.restored } else { mark };
         (route.epoch < floor).then_some(SharedAttributes { restored, range_epoch, ..common })

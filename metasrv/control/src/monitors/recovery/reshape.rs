@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use metasrv_base::clock::wall_clock_ms;
 use metasrv_core::grant::Reported;
-use metasrv_core::guard::{Rule, enabled};
+use metasrv_core::guard::Rule;
 use metasrv_core::id::{Epoch, NodeKey, RegionId};
 use metasrv_core::recovery::{Candidate, Claim, Doubt, Listed, Owner, Part, Span, Step, doubts, plan, steps};
-use metasrv_core::served::Served;
+use metasrv_core::served::DurableState;
 use metasrv_proto::admin::{KeyRange, RegionPart, StoredEvent};
 use metasrv_store::schema::event;
 use metasrv_store::schema::region::{Region, SharedAttributes};
@@ -105,7 +105,7 @@ impl ReshapedRoutes {
 /// Returns the recorded ranges by keyspace.
 fn stored_claims(listing: &StorageListing) -> BTreeMap<u64, Vec<Claim>> {
     let mut stored: BTreeMap<u64, Vec<Claim>> = BTreeMap::new();
-    for (id, epoch, range) in ranges(listing).filter(|_| enabled(Rule::RestoreAdoptsRanges)) {
+    for (id, epoch, range) in ranges(listing).filter(|_| Rule::RestoreAdoptsRanges.is_enabled()) {
         stored.entry(range.keyspace_id).or_default().push(Claim::new(
             id,
             epoch,
@@ -197,7 +197,7 @@ async fn reshape_keyspace(
         match owner {
             Owner::Stored(_) => route.change(|common| SharedAttributes { takes_over: None, ..common }),
             Owner::Saved(_) if lacks_split(&route, evidence.listing, stored) => {
-                let served = Some(Served::new(ANY_EPOCH, 0));
+                let served = Some(DurableState::new(ANY_EPOCH, 0));
                 route.change(|common| SharedAttributes { served, ..common });
             }
             Owner::Saved(_) => {}

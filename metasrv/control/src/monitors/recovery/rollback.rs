@@ -14,7 +14,7 @@
 use std::collections::BTreeSet;
 
 use metasrv_base::event_kind::EventKind;
-use metasrv_core::guard::Safeguard;
+use metasrv_core::guard::Rule;
 use metasrv_core::id::Epoch;
 use metasrv_leader::Leader;
 use metasrv_proto::admin::RecoveryRecord;
@@ -76,11 +76,8 @@ pub async fn raise(leader: &Leader, record: &mut Versioned<RecoveryRecord>) -> R
     let routed =
         leader.nodes().iter().filter_map(|entry| entry.regions.values().map(|route| route.epoch).max()).max();
     let highest = routed.unwrap_or_default().max(recovery.status().rollback.epoch);
-    let floor = if Safeguard::RollbackRaisesEpochs.is_enabled() {
-        Epoch(epoch_floor(highest.0))
-    } else {
-        highest.next()
-    };
+    let floor =
+        if Rule::RollbackRaisesEpochs.is_enabled() { Epoch(epoch_floor(highest.0)) } else { highest.next() };
     tracing::warn!(term = %leader.leadership().term(), proof, %floor, "the store was rolled back; raising epochs and region ids");
     reroute::raise_and_mark(leader, floor).await.map_err(|error| error.to_string())?;
     let why = format!(
@@ -147,9 +144,8 @@ pub fn divide_unlisted(
         let open = leader.nodes().get(&route.node).and_then(|entry| entry.regions.holds(route.id));
         open.is_some_and(|open| open.epoch <= known)
     };
-    let is_suspect = |route: &&MarkedRoute| {
-        is_doubted && !is_unchanged(route) && Safeguard::RollbackHoldsUnlisted.is_enabled()
-    };
+    let is_suspect =
+        |route: &&MarkedRoute| is_doubted && !is_unchanged(route) && Rule::RollbackHoldsUnlisted.is_enabled();
     let suspects: BTreeSet<u64> =
         routes.iter().filter(is_suspect).map(|route| route.range.keyspace_id).collect();
     routes.into_iter().partition(|route| suspects.contains(&route.range.keyspace_id))

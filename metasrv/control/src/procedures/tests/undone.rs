@@ -109,7 +109,7 @@ async fn a_target_that_restarts_has_nothing_to_catch_up_with() {
     }
 }
 
-/// Checks that a process that is being replaced is not instructed to lead a region that was just committed.
+/// Checks that a process that is being replaced is not instructed to own a region that was just committed.
 /// The successor gets the region under the same epoch, so both would claim it. The test records the successor
 /// while a slow store commits the route.
 #[tokio::test(start_paused = true)]

@@ -62,7 +62,7 @@ impl World {
     /// Plans failovers and returns one line of text per region.
     fn plan(&self, gone: &[LostNode<'_>], now: u64) -> Vec<String> {
         let situation = self.situation(gone);
-        let plan = plan(&situation, at(now));
+        let plan = plan(&situation, &Successors::default(), at(now));
         let takeovers = plan.takeovers.iter().map(|takeover| {
             let Reassignment { region, from, to, epoch, by } = takeover;
             format!("{region}: {from} -> {to} under {epoch}: {by}")
@@ -161,7 +161,7 @@ fn no_more_are_begun_than_may_be() {
         world.verdict = BrakeDecision::Proceed { at_most };
         let gone = [lost(1, &regions)];
         let situation = world.situation(&gone);
-        let plan = plan(&situation, at(9_000));
+        let plan = plan(&situation, &Successors::default(), at(9_000));
         assert_eq!((plan.takeovers.len(), plan.stays.len()), (at_most, 3 - at_most));
         assert!(plan.stays.iter().all(|stay| stay.why == BlockReason::AtMost));
     }
@@ -196,7 +196,11 @@ fn groups_are_spread_and_what_leaves_a_zone_does_not_count_in_it() {
     let to = |world: &World, regions: &[AssignedRegion<'_>]| -> Vec<u64> {
         let gone = [lost(1, regions)];
         let situation = world.situation(&gone);
-        plan(&situation, at(9_000)).takeovers.iter().map(|takeover| takeover.to.0).collect()
+        plan(&situation, &Successors::default(), at(9_000))
+            .takeovers
+            .iter()
+            .map(|takeover| takeover.to.0)
+            .collect()
     };
     assert_eq!(to(&world, &regions), [2, 2, 3], "a zone with 1 before one with 2, then both have 2");
     let unknown = regions.map(|held| AssignedRegion { group: Some("u"), ..held });
@@ -214,7 +218,7 @@ fn a_region_waits_for_a_node_that_has_its_data() {
     let regions =
         [AssignedRegion { storage: "s", ..held(1) }, AssignedRegion { storage: "u", ..held(2) }, held(3)];
     let gone = [lost(1, &regions)];
-    let planned = plan(&world.situation(&gone), at(99_000));
+    let planned = plan(&world.situation(&gone), &Successors::default(), at(99_000));
     let to: Vec<_> = planned.takeovers.iter().map(|takeover| (takeover.region.0, takeover.to.0)).collect();
     assert_eq!(
         to,
@@ -227,7 +231,7 @@ fn a_region_waits_for_a_node_that_has_its_data() {
     world.candidates[1].scheduling = SchedulingState::Cordoned;
     let regions = [AssignedRegion { storage: "s", ..held(1) }];
     let gone = [lost(1, &regions)];
-    let planned = plan(&world.situation(&gone), at(99_000));
+    let planned = plan(&world.situation(&gone), &Successors::default(), at(99_000));
     assert_eq!(
         planned.stays[0].why,
         BlockReason::NoNode,
@@ -252,7 +256,7 @@ fn what_a_living_node_cannot_lead_moves_and_the_others_stay() {
     ];
     let gone = [LostNode { health: Health::Alive, ..lost(1, &regions) }];
     let moved = |now| {
-        let planned = plan(&world.situation(&gone), now);
+        let planned = plan(&world.situation(&gone), &Successors::default(), now);
         planned.takeovers.iter().map(|takeover| takeover.region.0).collect::<Vec<_>>()
     };
     assert_eq!(moved(at(3_001)), [4], "its word that it stopped is enough; the others may still be leased");
@@ -287,7 +291,7 @@ proptest! {
         let certificate = regions.first().and_then(|(evidence, ..)| evidence.certificate);
         let gone = [LostNode { health, certificate, ..lost(1, &held) }];
         let situation = world.situation(&gone);
-        let plan = plan(&situation, at(now));
+        let plan = plan(&situation, &Successors::default(), at(now));
         let mut seen: Vec<_> = plan.takeovers.iter().map(|takeover| takeover.region).collect();
         seen.extend(plan.stays.iter().map(|stay| stay.region));
         seen.sort_unstable();

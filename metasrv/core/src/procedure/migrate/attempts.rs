@@ -10,7 +10,7 @@ use crate::time::BootTime;
 /// Number of failed attempts to open the region on the target after which the migration is rolled back.
 const MAX_FAILURES: u32 = 3;
 
-/// Time without any reply after which the migration is rolled back. Older datanodes reply only once the open
+/// Time without any reply after which the migration is rolled back. Datanodes without the SDK may reply only once the open
 /// has ended, and a large region may take a minute.
 const SILENCE_LIMIT: Duration = Duration::from_secs(60);
 

@@ -1,11 +1,10 @@
 //! The state transitions of a migration: one method for each row of the tables in [`super`].
 
 use super::{Attempt, Attempts, End, Migrating, Migration, Next, Observed, RollbackReason, State};
-use crate::guard::switch::{carried, holds};
-use crate::guard::{Rule, Safeguard};
+use crate::guard::{Rule, carried, holds};
 use crate::id::{Incarnation, NodeId};
 use crate::procedure::instruction::{
-    AddressedInstruction, Answer, HeldAs, Instruction, NodeView, OpenRegion, RegionLeader,
+    AddressedInstruction, Answer, HeldAs, Instruction, NodeView, OpenRegion, RegionWriter,
 };
 use crate::time::BootTime;
 
@@ -31,11 +30,6 @@ impl Migrating {
         self.last_sent = Some((now, stream));
     }
 
-    #[doc(hidden)]
-    pub fn told(&mut self, stream: Option<u64>, now: BootTime) {
-        self.record_sent(stream, now)
-    }
-
     /// Records the result of an instruction to open or upgrade the region, or that the source is still
     /// flushing or stopping. Ignores instructions that were sent in an earlier state.
     pub fn attempted(&mut self, attempt: Attempt, sent_at: BootTime, now: BootTime) {
@@ -52,11 +46,6 @@ impl Migrating {
     /// Enters a state that is not persisted.
     pub fn advance(&mut self, then: Migration, now: BootTime) {
         self.enter(then, now);
-    }
-
-    #[doc(hidden)]
-    pub fn goes_on(&mut self, then: Migration, now: BootTime) {
-        self.advance(then, now)
     }
 
     fn enter(&mut self, then: Migration, now: BootTime) {
@@ -96,7 +85,7 @@ impl Migrating {
             return Next::Persist(this.undoing(RollbackReason::SourceSlow));
         }
         let flushed = |answer| (answer == Answer::Flushed).then_some(());
-        let replied_at = self.attempts.replied_at().filter(|_| Safeguard::SlowFlushIsAwaited.is_enabled());
+        let replied_at = self.attempts.replied_at().filter(|_| Rule::SlowFlushIsAwaited.is_enabled());
         let (until, overall) = (
             replied_at.unwrap_or(self.entered_at) + self.timeouts.flush,
             self.started_at + self.timeouts.overall,
@@ -178,7 +167,7 @@ impl Migrating {
         let overall = self.entered_at + self.timeouts.overall;
         let stopping_at = self.attempts.replied_at();
         let free_at = stopping_at
-            .filter(|_| self.source_failure(seen).is_none() && Safeguard::SlowStopOutlastsLease.is_enabled())
+            .filter(|_| self.source_failure(seen).is_none() && Rule::SlowStopOutlastsLease.is_enabled())
             .map_or(seen.free_at, |at| seen.free_at.max((at + self.timeouts.gap).min(overall)));
         if carried(Rule::SourceIsWaitedFor, now >= free_at, || true) {
             return Next::GoOn(this.with_state(State::CatchingUp { position: None }));
@@ -191,7 +180,7 @@ impl Migrating {
         if seen.from.process != Some(this.leader) {
             return Next::Persist(this.undoing(RollbackReason::SourceRestarted));
         }
-        let is_stopping = stopping_at.is_some() && Safeguard::SlowStopIsNotUndone.is_enabled();
+        let is_stopping = stopping_at.is_some() && Rule::SlowStopIsNotUndone.is_enabled();
         let until = if is_stopping { overall } else { self.entered_at + self.timeouts.gap };
         if now >= until {
             return Next::Persist(this.undoing(RollbackReason::SourceSilent));
@@ -236,7 +225,7 @@ impl Migrating {
     fn upgrade(&self, seen: &Observed, now: BootTime) -> Next {
         let this = &self.stored;
         let after = this.new_route();
-        let leads = Some(Some(OpenRegion { role: HeldAs::Leader, epoch: after.epoch }));
+        let leads = Some(Some(OpenRegion { role: HeldAs::Writer, epoch: after.epoch }));
         // A slow target keeps the migration running. One that fails must release the region soon, so that failover can move it.
         let limit = if self.attempts.any_failed() { self.timeouts.cleanup } else { self.timeouts.overall };
         let until = self.entered_at + limit;
@@ -267,7 +256,7 @@ impl Migrating {
         if owes_epoch {
             let then = this.with_state(State::Undoing { why: why.clone(), owes_epoch: false });
             return if seen.route == Some(this.old_route()) {
-                let route = RegionLeader { node: this.from, epoch: this.epoch.next() };
+                let route = RegionWriter { node: this.from, epoch: this.epoch.next() };
                 Next::CommitRoute { route, then }
             } else {
                 Next::Persist(then)
@@ -338,7 +327,7 @@ impl Migrating {
         until: BootTime,
         now: BootTime,
     ) -> Next {
-        // Older datanodes queue every repetition behind a slow upgrade, and their queue is short.
+        // Datanodes without the SDK may queue every repetition behind a slow upgrade, and their queue is short.
         let is_slow = self.stored.state == State::Upgrading && now >= self.entered_at + self.timeouts.gap;
         // A source that replies that it is still flushing is stopping its program, so the gap has begun.
         let is_stopping = self.stored.state == State::Flushing && self.attempts.replied_at().is_some();

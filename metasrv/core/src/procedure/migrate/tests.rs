@@ -11,7 +11,7 @@ use super::{
 };
 use crate::id::{Epoch, Incarnation, NodeId, RegionId};
 use crate::procedure::instruction::{
-    AddressedInstruction, Answer, HeldAs, Instruction, NodeView, OpenRegion, Presence, RegionLeader, Reply,
+    AddressedInstruction, Answer, HeldAs, Instruction, NodeView, OpenRegion, Presence, RegionWriter, Reply,
     Report,
 };
 use crate::procedure::{Claim, Procedure, ProcedureId};
@@ -25,8 +25,8 @@ const NEXT: Epoch = Epoch(5);
 const LEADER: Incarnation = Incarnation { epoch: 100, nonce: 1 };
 const CANDIDATE: Incarnation = Incarnation { epoch: 100, nonce: 2 };
 const OTHER: Incarnation = Incarnation { epoch: 99, nonce: 9 };
-const BEFORE: RegionLeader = RegionLeader { node: FROM, epoch: EPOCH };
-const AFTER: RegionLeader = RegionLeader { node: TO, epoch: NEXT };
+const BEFORE: RegionWriter = RegionWriter { node: FROM, epoch: EPOCH };
+const AFTER: RegionWriter = RegionWriter { node: TO, epoch: NEXT };
 const BEGIN: BootTime = BootTime::from_millis(10_000);
 const STREAM: Option<u64> = Some(70);
 const CATCHING_UP: State = State::CatchingUp { position: Some(3) };
@@ -76,7 +76,7 @@ fn held(role: HeldAs, epoch: Epoch) -> Option<OpenRegion> {
 fn observed() -> Observed {
     Observed {
         route: Some(BEFORE),
-        from: view(LEADER, held(HeldAs::Leader, EPOCH)),
+        from: view(LEADER, held(HeldAs::Writer, EPOCH)),
         to: view(CANDIDATE, held(HeldAs::Candidate, EPOCH)),
         replies: Vec::new(),
         free_at: BootTime::MAX,
@@ -321,8 +321,8 @@ fn a_source_that_is_still_flushing_keeps_its_lease_until_the_overall_timeout() {
 fn upgrading_tells_only_the_candidate_and_only_while_the_route_is_the_committed_one() {
     let upgrade = Instruction::Upgrade { region: REGION, epoch: NEXT };
     assert_eq!(sent_instruction(next(&State::Upgrading, &after_commit())), Some((TO, CANDIDATE, upgrade)));
-    let leads = view(CANDIDATE, held(HeldAs::Leader, NEXT));
-    let further = RegionLeader { node: FROM, epoch: Epoch(6) };
+    let leads = view(CANDIDATE, held(HeldAs::Writer, NEXT));
+    let further = RegionWriter { node: FROM, epoch: Epoch(6) };
     for over in [
         Observed { to: leads, ..after_commit() },
         Observed { to: lost(after_commit().to), ..after_commit() },
@@ -350,8 +350,8 @@ fn closing_ends_when_the_source_has_nothing_left_or_is_lost() {
     for over in [
         Observed { from: view(LEADER, None), ..after_commit() },
         Observed { from: lost(open.from), ..after_commit() },
-        Observed { from: view(LEADER, held(HeldAs::Leader, Epoch(6))), ..after_commit() },
-        Observed { route: Some(RegionLeader { node: FROM, epoch: Epoch(6) }), ..open.clone() },
+        Observed { from: view(LEADER, held(HeldAs::Writer, Epoch(6))), ..after_commit() },
+        Observed { route: Some(RegionWriter { node: FROM, epoch: Epoch(6) }), ..open.clone() },
     ] {
         assert_eq!(next(&State::Closing, &over), Next::Finish(End::Done), "{over:?}");
     }
@@ -362,7 +362,7 @@ fn closing_ends_when_the_source_has_nothing_left_or_is_lost() {
 fn undoing_first_raises_the_epoch_if_the_source_was_asked_to_stop() {
     let owing = undoing(RollbackReason::TargetLost, true);
     let raised = undoing(RollbackReason::TargetLost, false);
-    let route = RegionLeader { node: FROM, epoch: NEXT };
+    let route = RegionWriter { node: FROM, epoch: NEXT };
     let commit = Next::CommitRoute { route, then: stored(raised.clone()) };
     assert_eq!(next(&owing, &observed()), commit);
     for route in [Some(route), Some(AFTER), None] {
@@ -385,7 +385,7 @@ fn undoing_closes_the_candidate_unless_the_region_is_its_own_now() {
         Observed { to: lost(observed().to), ..observed() },
         Observed { to: NodeView { process: None, report: None, ..observed().to }, ..observed() },
         after_commit(),
-        Observed { to: view(CANDIDATE, held(HeldAs::Leader, NEXT)), ..observed() },
+        Observed { to: view(CANDIDATE, held(HeldAs::Writer, NEXT)), ..observed() },
     ] {
         assert_eq!(next(&state, &over), end, "{over:?}");
     }
@@ -395,7 +395,7 @@ fn undoing_closes_the_candidate_unless_the_region_is_its_own_now() {
 #[test]
 fn before_the_commit_a_broken_target_or_route_undoes() {
     let begun = [State::Preparing, State::Flushing, State::Downgrading, CATCHING_UP];
-    let other = Some(RegionLeader { node: NodeId(3), epoch: NEXT });
+    let other = Some(RegionWriter { node: NodeId(3), epoch: NEXT });
     for (at, state) in begun.iter().enumerate() {
         let owes = at >= 2;
         let why = |seen: Observed| persisted(next(state, &seen));

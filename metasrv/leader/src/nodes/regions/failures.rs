@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use metasrv_base::format::format_count;
 use metasrv_core::failover::{Tenure, Unserved};
-use metasrv_core::guard::Safeguard;
+use metasrv_core::guard::Rule;
 use metasrv_core::id::{Epoch, Incarnation, RegionId};
 use metasrv_core::time::BootTime;
 use metasrv_core::unnamed_storage::is_private;
@@ -240,8 +240,7 @@ impl Regions {
 
     /// Restores the failures of a lease record. Any grant of this term makes such a failure obsolete.
     pub(in crate::nodes) fn inherit_quarantined(&mut self, saved: &[QuarantinedRegion]) {
-        for it in saved.iter().take(MAX_SAVED_REGIONS).filter(|_| Safeguard::QuarantineIsStored.is_enabled())
-        {
+        for it in saved.iter().take(MAX_SAVED_REGIONS).filter(|_| Rule::QuarantineIsStored.is_enabled()) {
             let failure = crash_failure(Epoch(it.epoch), (it.crashes, it.level), BootTime::ZERO);
             self.failures.insert(RegionId(it.region_id), failure);
         }

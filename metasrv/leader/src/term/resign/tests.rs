@@ -92,7 +92,6 @@ impl QueuedReplica {
             addr: format!("{name}:1"),
             election_ttl_ms: 5_000,
             region_lease_ms: 5_000,
-            takes_begun_term: true,
             ..CandidateRecord::default()
         };
         alter(&mut record);
@@ -259,19 +258,6 @@ async fn an_unknown_outcome_leads_to_one_term_either_way() {
         let (second, _tasks) = b.lead().await;
         assert_eq!((second.leadership().term(), remaining_wait(&second)), (Term(2), wait), "{fate:?}");
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn who_does_not_look_for_a_begun_term_begins_its_own() {
-    let store = Arc::new(FaultInjectingStore::default());
-    let a = QueuedReplica::enqueue(&store, "a").await;
-    let b = QueuedReplica::enqueue_with(&store, "b", |record| record.takes_begun_term = false).await;
-    let (first, _tasks) = a.lead().await;
-    let none = a.prepare().await.unwrap_err();
-    assert_eq!(none, SuccessionError::NoSuccessor(NoSuccessorReason::Older));
-    assert!(matches!(a.resign(&first, None).await, Resignation::Done));
-    let (second, _tasks) = b.lead().await;
-    assert_eq!((second.leadership().term(), remaining_wait(&second)), (Term(2), grant_wait(LEASE)));
 }
 
 /// Checks that a winner begins a higher term if the handed-over one does not fit: either the winner grants

@@ -136,7 +136,7 @@ pub async fn query_suspicion(peers: &PeerConnector, addr: &str, term: Term) -> O
     Some(query(peers, addr, term, Duration::ZERO).await?.suspects)
 }
 
-/// Queries the peak lag of the replica at `addr`. Returns `None` if it responds late, or is of an older version.
+/// Queries the peak lag of the replica at `addr`. Returns `None` if it responds late.
 pub async fn query_lag(peers: &PeerConnector, addr: &str, term: Term) -> Option<Duration> {
     let answer =
         tokio::time::timeout(QUERY_TIMEOUT, query(peers, addr, term, Duration::ZERO)).await.ok()??;

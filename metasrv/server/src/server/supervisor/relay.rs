@@ -108,13 +108,7 @@ impl LeaveRelay {
                 Ok(()) => {
                     tracing::info!(node_id = request.node_id, "relayed the notice of a stopping datanode")
                 }
-                // An older leader accepts a notice only with the datanode's own certificate.
-                Err(error)
-                    if matches!(
-                        error.code(),
-                        Code::InvalidArgument | Code::PermissionDenied | Code::Unimplemented
-                    ) =>
-                {
+                Err(error) if matches!(error.code(), Code::InvalidArgument | Code::PermissionDenied) => {
                     tracing::warn!(node_id = request.node_id, %error, "the leader rejects the notice of a stopping datanode");
                 }
                 Err(error) => return Err(error),

@@ -68,60 +68,20 @@ fn what_is_wrong_is_named() {
     }
 }
 
-fn diagnose(bytes: &[u8]) -> (String, Option<String>) {
-    match decode_file(Path::new("a"), bytes) {
-        Err(FileError::Damaged { why, filter, .. }) => (why, filter),
-        other => panic!("{other:?}"),
-    }
-}
-
-/// Runs a shell filter over `input`.
-fn run_filter(filter: &str, input: &[u8]) -> Vec<u8> {
-    let file = tempfile::NamedTempFile::new().expect("a file");
-    fs::write(&file, input).expect("the file is writable");
-    let mut shell = std::process::Command::new("sh");
-    shell
-        .args(["-c", filter])
-        .stdin(file.reopen().expect("the file exists"))
-        .output()
-        .expect("sh runs")
-        .stdout
-}
-
-/// Checks that the cause is named, and that the offered command yields the original bytes.
 #[test]
-fn a_packed_or_converted_snapshot_is_repaired_by_the_offered_command() {
+fn a_packed_or_converted_snapshot_is_refused() {
     let (bytes, _) = encode(&snapshot(&[("installation", b"\xff\r\n\x80\n")]));
-    let crlf: Vec<u8> =
-        bytes.iter().flat_map(|byte| if *byte == b'\n' { vec![b'\r', b'\n'] } else { vec![*byte] }).collect();
-    let utf16: Vec<u8> = [0xff, 0xfe].into_iter().chain(bytes.iter().flat_map(|byte| [*byte, 0])).collect();
-    for (changed, cause) in [
-        (run_filter("gzip", &bytes), "compressed with gzip"),
-        (run_filter("base64", &bytes), "encoded as base64"),
-        (crlf.clone(), "CRLF line endings"),
-        (utf16, "converted to UTF-16"),
-        ([b"\xef\xbb\xbf", &bytes[..]].concat(), "byte order mark"),
-        ([&bytes[..], b"\n"].concat(), "extra bytes after the last record"),
-        ([b"reading all records\r\n", &crlf[..], b"FILE -\r\n"].concat(), "other text before the snapshot"),
-    ] {
-        let (why, filter) = diagnose(&changed);
-        assert!(why.contains(cause), "{cause}: {why}");
-        assert_eq!(run_filter(&filter.expect(cause), &changed), bytes, "{cause}");
-    }
-}
-
-#[test]
-fn no_repair_is_offered_if_a_conversion_destroyed_records() {
-    let (bytes, _) = encode(&snapshot(&[("installation", b"\xff")]));
-    let (why, filter) = diagnose(String::from_utf8_lossy(&bytes).replace('\n', "\r\n").as_bytes());
-    assert!(why.contains("CRLF") && why.contains("damaged"), "{why}");
-    assert_eq!(filter, None);
     let text = String::from_utf8_lossy(&bytes);
-    assert!(diagnose(text.replace('\n', " \n").as_bytes()).0.contains("spaces at the end of its lines"));
-    assert!(diagnose(text.replace('\n', "\r").as_bytes()).0.contains("has CR line endings"));
-    assert!(diagnose(text.replace("/metasrv\n", "/metasrv\r\n").as_bytes()).0.contains("CRLF"));
-    assert_eq!(diagnose(b"PK\x03\x04").0, "the file is a zip archive");
-    assert!(diagnose(&bytes[..bytes.len() - 1]).0.contains("truncated"));
+    for (changed, cause) in [
+        ([b"\x1f\x8b", &bytes[..]].concat(), "not a snapshot"),
+        (text.replace('\n', "\r\n").into_bytes(), "not a snapshot"),
+        (text.as_bytes().to_vec(), "damaged"),
+        ([&bytes[..], b"\n"].concat(), "damaged"),
+        (bytes[..bytes.len() - 1].to_vec(), "truncated"),
+    ] {
+        let why = decode(&changed).expect_err(cause);
+        assert!(why.contains(cause), "{cause}: {why}");
+    }
 }
 
 #[test]

@@ -62,7 +62,7 @@ async fn datanodes_that_need_leases_are_named() {
     world.advance(2, 1..=3).await;
     assert_eq!(world.conditions(Kind::LeaseBoundDatanodes), [""; 0], "fencing is off");
     assert_eq!(world.fencing(Some(true)).await.unwrap().1.len(), 2, "1 and 3 have not confirmed");
-    // Datanode 3 is of an older version, and ignores the permission.
+    // Datanode 3 lacks the SDK, and ignores the permission.
     for round in 0..4 {
         for id in 1..=3 {
             world.report(id, id == 1 && round > 0).await;

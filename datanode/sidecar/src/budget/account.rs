@@ -1,17 +1,25 @@
 //! [`Account`]: what one connection or HTTP/2 stream holds, and since when it has waited for its client.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use axum::http::Extensions;
+use datanode::internal::meter::{ConnectionMeter, ExchangeMeter, Farewell, UploadMeter};
+use datanode::internal::stream::Direction;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio::time::{Instant, timeout};
 
-use super::super::connection::{HEAD_TIMEOUT, SILENT_TIMEOUT};
-use super::super::stream::Direction;
 use super::{Budget, Flow, Limit, Priority, SMALL_BYTES, STALL};
-use crate::mutex::lock;
+
+/// Time limit from the first byte of an HTTP/1 head to its end.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Time limit for a connection's first byte. It exceeds the idle time of a sidecar's pool, which may keep a connection that
+/// it has never used.
+const SILENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The first bytes of an HTTP/2 connection.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -24,13 +32,6 @@ const REUSED: u32 = 2;
 const REUSED_IDLE: Duration = Duration::from_secs(5);
 const PUBLIC_IDLE: Duration = Duration::from_millis(250);
 const PEER_IDLE: Duration = Duration::from_secs(1);
-
-/// The response with which an HTTP/1 connection is ended, if its request had no effect.
-#[derive(Clone, Copy)]
-pub enum Farewell {
-    Unavailable,
-    Timeout,
-}
 
 /// The party for which an exchange waits. Exchanges are ended in the reverse of this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -92,7 +93,7 @@ pub struct Account {
     bytes: AtomicUsize,
     state: Mutex<State>,
     /// Makes the task of the connection or stream end.
-    pub(in super::super) end_signal: Arc<Notify>,
+    end_signal: Arc<Notify>,
 }
 
 impl Account {
@@ -119,14 +120,14 @@ impl Account {
             state,
             end_signal,
         });
-        lock(&budget.accounts).insert(id, Arc::downgrade(&account));
+        budget.accounts.lock().insert(id, Arc::downgrade(&account));
         account
     }
 
     /// Begins an exchange on this connection. In HTTP/2, `stream` ends the exchange's task.
     pub fn begin(self: &Arc<Self>, stream: Option<Arc<Notify>>) -> Arc<Exchange> {
         let has_succeeded = {
-            let state = &mut *lock(&self.state);
+            let state = &mut *self.state.lock();
             state.exchanges += 1;
             (state.head, state.forwarded_for, state.is_sent, state.may_be_quiet) = (None, None, false, false);
             state.successes > 0
@@ -156,10 +157,136 @@ impl Account {
         self.budget.used.fetch_add(bytes, Relaxed);
     }
 
-    /// Records the bytes that the socket has read. Returns false if they are a head for which there is no room.
-    pub(in super::super) fn record_read(&self, bytes: &[u8]) -> bool {
+    pub(super) fn set_flow(&self, direction: Direction, flow: &Arc<Flow>) {
+        self.state.lock().flows[direction as usize] = Arc::downgrade(flow);
+    }
+
+    fn flow(&self, direction: Direction) -> Option<Arc<Flow>> {
+        self.state.lock().flows[direction as usize].upgrade()
+    }
+
+    fn unread_since(&self, direction: Direction) -> Option<Instant> {
+        self.flow(direction)?.unread_since()
+    }
+
+    /// Returns the time for which an exchange has waited for its client, unless it is ended.
+    pub fn waits_for(&self) -> Option<Duration> {
+        let unread = self.unread_since(Direction::ToClient);
+        let state = self.state.lock();
+        let (unsent, blocked) = (state.unsent_since.filter(|_| !state.may_be_quiet), state.blocked.as_ref());
+        let since = [unread, unsent, blocked.map(|(since, _)| *since)].into_iter().flatten().min();
+        since.filter(|_| state.ended.is_none()).map(|since| since.elapsed())
+    }
+
+    /// Returns the party behind a wait for the client.
+    fn client(&self) -> Culprit {
+        let forwarded_for = self.state.lock().forwarded_for;
+        let is_new = || self.connection().state.lock().successes == 0;
+        forwarded_for.unwrap_or_else(|| if is_new() { Culprit::Newcomer } else { Culprit::Regular })
+    }
+
+    /// A newcomer gets no allowance for this process's delay, so that a crowd is ended as early as possible.
+    fn stall_time(&self) -> Duration {
+        if self.client() == Culprit::Newcomer { STALL } else { self.budget.stall_time() }
+    }
+
+    /// Like [`Account::waits_for`], if the client has stalled. Also returns who may have caused that.
+    pub fn stalled_for(&self) -> Option<(Culprit, Duration)> {
+        self.waits_for().filter(|time| *time >= self.stall_time()).map(|time| (self.client(), time))
+    }
+
+    /// Returns for whom and how long this account has held memory without progress, if it may be ended for that.
+    pub(super) fn hoards_for(&self) -> Option<(Culprit, Duration)> {
+        if self.bytes() == 0 || self.is_ending() {
+            return None;
+        }
+        let (is_ended, idle_since) = {
+            let state = self.state.lock();
+            let is_idle = state.exchanges == 0 && state.head_charge > 0;
+            (state.ended.is_some(), is_idle.then(|| state.idle_since.unwrap_or(self.opened_at)))
+        };
+        if is_ended {
+            // h2 keeps the last chunk of a response until its connection closes. That is the last resort.
+            let is_stuck = self.unread_since(Direction::ToClient).is_some();
+            return (is_stuck && !self.connection().state.lock().is_peer)
+                .then(|| (self.client(), Duration::ZERO));
+        }
+        let is_long =
+            |since: Option<Instant>| since.map(|it| it.elapsed()).filter(|it| *it >= self.stall_time());
+        let idle = is_long(idle_since).map(|time| (self.client(), time));
+        let unread = is_long(self.unread_since(Direction::ToServer)).map(|time| (Culprit::Other, time));
+        self.stalled_for().max(idle).max(unread)
+    }
+
+    /// Returns how far this account is beyond the time after which it may be ended for a new connection, in percent.
+    pub(super) fn overdue_percent(&self) -> Option<u128> {
+        let idle = {
+            let state = self.state.lock();
+            let patience = match self.is_public {
+                _ if state.successes >= REUSED || state.is_peer => REUSED_IDLE,
+                true => PUBLIC_IDLE,
+                false => PEER_IDLE,
+            };
+            let is_idle = self.connection.is_none() && state.exchanges == 0 && state.ended.is_none();
+            is_idle.then(|| (state.idle_since.unwrap_or(self.opened_at).elapsed(), patience))
+        };
+        let stalled =
+            || Some((self.waits_for().filter(|_| self.client() != Culprit::Other)?, self.stall_time()));
+        let (time, patience) = idle.or_else(stalled)?;
+        (time.as_millis() * 100 / patience.as_millis()).checked_sub(100)
+    }
+
+    /// Returns whether the account was just ended, and is about to release what it holds.
+    pub fn is_ending(&self) -> bool {
+        self.state.lock().ended.is_some_and(|(at, _)| at.elapsed() < STALL)
+    }
+
+    /// Ends the connection or stream. If a stream was ended before, this ends its connection.
+    pub fn end(&self, limit: Limit) {
+        let mut state = self.state.lock();
+        let was_ended = state.ended.replace((Instant::now(), limit)).is_some();
+        let writer = state.blocked.take();
+        drop(state);
+        writer.into_iter().for_each(|(_, waker)| waker.wake());
+        self.end_signal.notify_one();
+        match &self.connection {
+            Some(connection) if was_ended => connection.end(limit),
+            _ if was_ended => {}
+            _ => self.budget.refusals.count(limit, cause_of_end(limit)),
+        }
+    }
+
+    /// Applies the time limit of a head, and charges for bodies that have stopped.
+    pub(super) fn sweep(&self) {
+        let is_late = {
+            let state = self.state.lock();
+            let is_new = self.connection.is_none() && state.exchanges == 0 && state.idle_since.is_none();
+            match state.head {
+                _ if state.is_http2() || state.ended.is_some() => false,
+                Some((began, _)) => began.elapsed() >= HEAD_TIMEOUT,
+                None => is_new && self.opened_at.elapsed() >= SILENT_TIMEOUT,
+            }
+        };
+        if is_late {
+            self.end(Limit::Head);
+        }
+        let flows = self.state.lock().flows.each_ref().map(Weak::upgrade);
+        flows.into_iter().flatten().for_each(|flow| flow.sweep());
+    }
+}
+
+impl ConnectionMeter for Account {
+    fn begin_exchange(self: Arc<Self>, stream: Option<Arc<Notify>>) -> Arc<dyn ExchangeMeter> {
+        self.begin(stream)
+    }
+
+    fn end_signal(&self) -> &Notify {
+        &self.end_signal
+    }
+
+    fn record_read(&self, bytes: &[u8]) -> bool {
         let growth = {
-            let state = &mut *lock(&self.state);
+            let state = &mut *self.state.lock();
             let continues = |seen: &usize| PREFACE[*seen..].iter().zip(bytes).all(|(a, b)| a == b);
             state.preface = state.preface.filter(continues).map(|seen| PREFACE.len().min(seen + bytes.len()));
             if state.exchanges > 0 || state.is_http2() || bytes.is_empty() {
@@ -180,146 +307,26 @@ impl Account {
         has_room
     }
 
-    /// Records whether the socket has refused a write. Returns false once the connection is ended.
-    pub(in super::super) fn record_write(&self, waiting: Option<&Waker>) -> bool {
-        let state = &mut *lock(&self.state);
+    fn record_write(&self, waiting: Option<&Waker>) -> bool {
+        let state = &mut *self.state.lock();
         let since = state.blocked.take().map_or_else(Instant::now, |(since, _)| since);
         state.blocked = waiting.filter(|_| !state.is_http2()).map(|waker| (since, waker.clone()));
         state.ended.is_none()
     }
 
-    /// Records that the connection has sent its last response.
-    pub(in super::super) fn record_close(&self) {
-        let state = &mut *lock(&self.state);
+    fn record_close(&self) {
+        let state = &mut *self.state.lock();
         (state.successes, state.is_peer, state.head) = (0, false, None);
     }
 
-    pub(super) fn set_flow(&self, direction: Direction, flow: &Arc<Flow>) {
-        lock(&self.state).flows[direction as usize] = Arc::downgrade(flow);
-    }
-
-    fn flow(&self, direction: Direction) -> Option<Arc<Flow>> {
-        lock(&self.state).flows[direction as usize].upgrade()
-    }
-
-    fn unread_since(&self, direction: Direction) -> Option<Instant> {
-        self.flow(direction)?.unread_since()
-    }
-
-    /// Returns the time for which an exchange has waited for its client, unless it is ended.
-    pub fn waits_for(&self) -> Option<Duration> {
-        let unread = self.unread_since(Direction::ToClient);
-        let state = lock(&self.state);
-        let (unsent, blocked) = (state.unsent_since.filter(|_| !state.may_be_quiet), state.blocked.as_ref());
-        let since = [unread, unsent, blocked.map(|(since, _)| *since)].into_iter().flatten().min();
-        since.filter(|_| state.ended.is_none()).map(|since| since.elapsed())
-    }
-
-    /// Returns the party behind a wait for the client.
-    fn client(&self) -> Culprit {
-        let forwarded_for = lock(&self.state).forwarded_for;
-        let is_new = || lock(&self.connection().state).successes == 0;
-        forwarded_for.unwrap_or_else(|| if is_new() { Culprit::Newcomer } else { Culprit::Regular })
-    }
-
-    /// A newcomer gets no allowance for this process's delay, so that a crowd is ended as early as possible.
-    fn stall_time(&self) -> Duration {
-        if self.client() == Culprit::Newcomer { STALL } else { self.budget.stall_time() }
-    }
-
-    /// Like [`Account::waits_for`], if the client has stalled. Also returns who may have caused that.
-    pub fn stalled_for(&self) -> Option<(Culprit, Duration)> {
-        self.waits_for().filter(|time| *time >= self.stall_time()).map(|time| (self.client(), time))
-    }
-
-    /// Returns for whom and how long this account has held memory without progress, if it may be ended for that.
-    pub(super) fn hoards_for(&self) -> Option<(Culprit, Duration)> {
-        if self.bytes() == 0 || self.is_ending() {
-            return None;
-        }
-        let (is_ended, idle_since) = {
-            let state = lock(&self.state);
-            let is_idle = state.exchanges == 0 && state.head_charge > 0;
-            (state.ended.is_some(), is_idle.then(|| state.idle_since.unwrap_or(self.opened_at)))
-        };
-        if is_ended {
-            // h2 keeps the last chunk of a response until its connection closes. That is the last resort.
-            let is_stuck = self.unread_since(Direction::ToClient).is_some();
-            return (is_stuck && !lock(&self.connection().state).is_peer)
-                .then(|| (self.client(), Duration::ZERO));
-        }
-        let is_long =
-            |since: Option<Instant>| since.map(|it| it.elapsed()).filter(|it| *it >= self.stall_time());
-        let idle = is_long(idle_since).map(|time| (self.client(), time));
-        let unread = is_long(self.unread_since(Direction::ToServer)).map(|time| (Culprit::Other, time));
-        self.stalled_for().max(idle).max(unread)
-    }
-
-    /// Returns how far this account is beyond the time after which it may be ended for a new connection, in percent.
-    pub(super) fn overdue_percent(&self) -> Option<u128> {
-        let idle = {
-            let state = lock(&self.state);
-            let patience = match self.is_public {
-                _ if state.successes >= REUSED || state.is_peer => REUSED_IDLE,
-                true => PUBLIC_IDLE,
-                false => PEER_IDLE,
-            };
-            let is_idle = self.connection.is_none() && state.exchanges == 0 && state.ended.is_none();
-            is_idle.then(|| (state.idle_since.unwrap_or(self.opened_at).elapsed(), patience))
-        };
-        let stalled =
-            || Some((self.waits_for().filter(|_| self.client() != Culprit::Other)?, self.stall_time()));
-        let (time, patience) = idle.or_else(stalled)?;
-        (time.as_millis() * 100 / patience.as_millis()).checked_sub(100)
-    }
-
-    /// Returns whether the account was just ended, and is about to release what it holds.
-    pub fn is_ending(&self) -> bool {
-        lock(&self.state).ended.is_some_and(|(at, _)| at.elapsed() < STALL)
-    }
-
-    /// Ends the connection or stream. If a stream was ended before, this ends its connection.
-    pub fn end(&self, limit: Limit) {
-        let mut state = lock(&self.state);
-        let was_ended = state.ended.replace((Instant::now(), limit)).is_some();
-        let writer = state.blocked.take();
-        drop(state);
-        writer.into_iter().for_each(|(_, waker)| waker.wake());
-        self.end_signal.notify_one();
-        match &self.connection {
-            Some(connection) if was_ended => connection.end(limit),
-            _ if was_ended => {}
-            _ => self.budget.refusals.count(limit, cause_of_end(limit)),
-        }
-    }
-
-    /// Returns the response for the client of an ended connection.
-    pub(in super::super) fn farewell(&self) -> Option<Farewell> {
-        let state = lock(&self.state);
+    fn farewell(&self) -> Option<Farewell> {
+        let state = self.state.lock();
         let is_owed = match state.exchanges {
             0 => state.head.is_some() || !state.is_sent,
             _ => !state.is_sent,
         };
         let (_, limit) = state.ended.filter(|_| is_owed && !state.is_http2())?;
         Some(if limit == Limit::Head { Farewell::Timeout } else { Farewell::Unavailable })
-    }
-
-    /// Applies the time limit of a head, and charges for bodies that have stopped.
-    pub(super) fn sweep(&self) {
-        let is_late = {
-            let state = lock(&self.state);
-            let is_new = self.connection.is_none() && state.exchanges == 0 && state.idle_since.is_none();
-            match state.head {
-                _ if state.is_http2() || state.ended.is_some() => false,
-                Some((began, _)) => began.elapsed() >= HEAD_TIMEOUT,
-                None => is_new && self.opened_at.elapsed() >= SILENT_TIMEOUT,
-            }
-        };
-        if is_late {
-            self.end(Limit::Head);
-        }
-        let flows = lock(&self.state).flows.each_ref().map(Weak::upgrade);
-        flows.into_iter().flatten().for_each(|flow| flow.sweep());
     }
 }
 
@@ -336,7 +343,7 @@ fn cause_of_end(limit: Limit) -> &'static str {
 impl Drop for Account {
     fn drop(&mut self) {
         self.budget.used.fetch_sub(self.bytes(), Relaxed);
-        lock(&self.budget.accounts).remove(&self.id);
+        self.budget.accounts.lock().remove(&self.id);
     }
 }
 
@@ -352,20 +359,15 @@ pub struct Exchange {
 impl Exchange {
     /// Records that the request is passed on. With `may_be_quiet`, its client does not stall by sending nothing.
     pub fn record_sent(&self, may_be_quiet: bool) {
-        let state = &mut *lock(&self.account.state);
+        let state = &mut *self.account.state.lock();
         (state.is_sent, state.may_be_quiet) = (true, may_be_quiet);
     }
 
     /// Records that the client is another sidecar, and whether that one's client is a newcomer.
     pub fn record_peer(&self, is_newcomer: bool) {
-        lock(&self.account.state).forwarded_for =
+        self.account.state.lock().forwarded_for =
             Some(if is_newcomer { Culprit::Newcomer } else { Culprit::Other });
-        lock(&self.account.connection().state).is_peer = true;
-    }
-
-    pub(in super::super) fn record_response(&self, is_success: bool) {
-        lock(&self.account.state).is_sent = true;
-        self.is_success.store(is_success, Relaxed);
+        self.account.connection().state.lock().is_peer = true;
     }
 
     /// Returns a charge of zero bytes.
@@ -397,10 +399,26 @@ impl Exchange {
     }
 }
 
+impl ExchangeMeter for Exchange {
+    fn attach(self: Arc<Self>, extensions: &mut Extensions) {
+        extensions.insert(self);
+    }
+
+    fn begin_upload(self: Arc<Self>) -> UploadMeter {
+        let mut sender = Sender::new(self);
+        Box::new(move |polled| sender.record(polled))
+    }
+
+    fn record_response(&self, is_success: bool) {
+        self.account.state.lock().is_sent = true;
+        self.is_success.store(is_success, Relaxed);
+    }
+}
+
 impl Drop for Exchange {
     fn drop(&mut self) {
-        let is_success = *self.is_success.get_mut() && lock(&self.account.state).ended.is_none();
-        let state = &mut *lock(&self.account.connection().state);
+        let is_success = *self.is_success.get_mut() && self.account.state.lock().ended.is_none();
+        let state = &mut *self.account.connection().state.lock();
         state.exchanges -= 1;
         (state.successes, state.idle_since) =
             (state.successes.saturating_add(is_success.into()), Some(Instant::now()));
@@ -427,18 +445,18 @@ impl Charge {
     }
 
     /// Like [`Charge::set`] for a body that could also be streamed. Returns whether more of it may be buffered.
-    pub(in super::super) fn set_for_buffer(&mut self, bytes: usize) -> bool {
+    pub(super) fn set_for_buffer(&mut self, bytes: usize) -> bool {
         self.set(bytes);
         self.account.budget.used() <= self.account.budget.limit / 2
     }
 
     /// Takes a block of the bytes that keep requests repeatable.
-    pub(in super::super) fn repeatable_block(&self) -> Option<OwnedSemaphorePermit> {
+    pub(super) fn repeatable_block(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.account.budget.repeatable).try_acquire_many_owned(SMALL_BYTES as u32).ok()
     }
 
     /// Moves the bytes to a new charge.
-    pub(in super::super) fn take(&mut self) -> Charge {
+    pub(super) fn take(&mut self) -> Charge {
         Charge { account: Arc::clone(&self.account), bytes: std::mem::take(&mut self.bytes) }
     }
 }
@@ -450,7 +468,7 @@ impl Drop for Charge {
 }
 
 /// Measures the time that a request's body takes for each [`SMALL_BYTES`], so that a trickle counts as a stall.
-pub struct Sender {
+pub(super) struct Sender {
     exchange: Arc<Exchange>,
     received: usize,
     /// The time spent waiting for `received`, before the current wait.
@@ -466,7 +484,7 @@ impl Sender {
     /// Records a poll of the body, which has returned this many bytes.
     pub fn record(&mut self, polled: Poll<usize>) {
         if std::mem::replace(&mut self.is_waiting, polled.is_pending()) != self.is_waiting {
-            let since = &mut lock(&self.exchange.account.state).unsent_since;
+            let since = &mut self.exchange.account.state.lock().unsent_since;
             match since.take() {
                 _ if self.is_waiting => *since = Instant::now().checked_sub(self.waited),
                 since => self.waited = since.map_or(self.waited, |since| since.elapsed()),

@@ -1,36 +1,30 @@
-//! [`Budget`]: the memory that a proxy spends on its clients, and the rule by which it takes some back.
+//! [`Budget`]: the memory that a sidecar spends on its clients, and the rule by which it takes some back.
 //!
 //! An [`Account`] records what one connection or HTTP/2 stream holds, and since when it has waited for its client. A
 //! waiting client keeps what it holds until something runs short. Those that have waited longest are then ended,
 //! newcomers first.
 
-// The shard layer's ports have no budget.
-#![cfg_attr(not(feature = "internal"), allow(dead_code, unused_imports))]
-
 mod account;
+mod buffer;
 mod flow;
 mod refusals;
 mod room;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+pub use datanode::internal::meter::SMALL_BYTES;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 
 pub use self::account::{Account, Charge, Culprit, Exchange, Required};
-pub(super) use self::account::{Farewell, Sender};
+pub use self::buffer::BufferCharge;
 pub use self::flow::Flow;
 pub use self::refusals::{Limit, Refusals};
-pub(super) use self::room::Place;
 pub use self::room::Room;
-use crate::mutex::lock;
-
-/// Size of a body that always passes, and of the chunks of any other. It is just below a power of two, at which hyper
-/// would enlarge its buffers.
-pub const SMALL_BYTES: usize = 16_000;
 
 /// Time after which a client that has sent or read less than [`SMALL_BYTES`] has stalled.
 pub const STALL: Duration = Duration::from_secs(1);
@@ -49,11 +43,11 @@ pub struct Search(Mutex<Option<Instant>>);
 impl Search {
     /// Runs `search` unless it has just failed. Returns whether it has succeeded.
     pub fn run(&self, search: impl FnOnce() -> bool) -> bool {
-        if lock(&self.0).is_some_and(|failed_at| failed_at.elapsed() < SEARCH_PAUSE) {
+        if self.0.lock().is_some_and(|failed_at| failed_at.elapsed() < SEARCH_PAUSE) {
             return false;
         }
         let has_found = search();
-        *lock(&self.0) = (!has_found).then(Instant::now);
+        *self.0.lock() = (!has_found).then(Instant::now);
         has_found
     }
 }
@@ -138,11 +132,11 @@ impl Budget {
     /// Returns [`STALL`], or longer while the sweeps are late. A process that lacks CPU time is late in reading its
     /// sockets too, which is not the fault of its clients.
     fn stall_time(&self) -> Duration {
-        lock(&self.sweeps)[0].elapsed().max(STALL)
+        self.sweeps.lock()[0].elapsed().max(STALL)
     }
 
     fn accounts(&self) -> Vec<Arc<Account>> {
-        lock(&self.accounts).values().filter_map(Weak::upgrade).collect()
+        self.accounts.lock().values().filter_map(Weak::upgrade).collect()
     }
 
     fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
@@ -182,7 +176,7 @@ impl Budget {
 
     fn sweep(&self) {
         {
-            let mut sweeps = lock(&self.sweeps);
+            let mut sweeps = self.sweeps.lock();
             sweeps[0] = Instant::now();
             sweeps.rotate_left(1);
         }
@@ -195,9 +189,9 @@ impl Budget {
 #[cfg(test)]
 mod tests {
     use axum::body::Bytes;
+    use datanode::internal::meter::{BlockCharge as _, ExchangeMeter as _, Pacer as _};
+    use datanode::internal::stream::Direction;
 
-    use super::super::buffer::Buffer;
-    use super::super::stream::Direction;
     use super::*;
 
     const MIB: usize = 1 << 20;
@@ -273,7 +267,7 @@ mod tests {
         let _chunk = Flow::new(&unread_upload, Direction::ToServer, MIB).send(vec![0; SMALL_BYTES].into());
         forwarded.record_peer(false);
         let (mut sender, _backlog) =
-            (Sender::new(Arc::clone(&forwarded)), forwarded.require(MIB, Priority::Regular));
+            (account::Sender::new(Arc::clone(&forwarded)), forwarded.require(MIB, Priority::Regular));
         sender.record(std::task::Poll::Pending);
         sleep(STALL * 2).await;
 
@@ -313,18 +307,16 @@ mod tests {
         let budget = Budget::start(8 * MIB);
         let mut crowd = exchange(&budget).charge();
         crowd.set(8 * MIB);
-        let buffer = |is_regular, length| {
-            let charge = Some(exchange(&budget).charge());
-            let mut buffer = Buffer::default();
-            (buffer.charge, buffer.is_regular) = (charge, is_regular);
-            buffer.push(&vec![0; length]);
-            buffer
+        let keep = |is_regular, length| {
+            let mut charge = BufferCharge::new(&exchange(&budget), is_regular);
+            let fits = (SMALL_BYTES..length).step_by(SMALL_BYTES).all(|kept| charge.begin_block(kept));
+            fits.then_some(charge)
         };
-        assert!(buffer(false, 100_000).is_full && buffer(true, 300_000).is_full);
-        let kept: Vec<_> = (0..5).map(|_| buffer(true, 256_000)).collect();
-        assert_eq!(kept.iter().map(|it| it.is_full).collect::<Vec<_>>(), [false, false, false, false, true]);
+        assert!(keep(false, 100_000).is_none() && keep(true, 300_000).is_none());
+        let kept: Vec<_> = (0..5).map(|_| keep(true, 256_000)).collect();
+        assert_eq!(kept.iter().map(Option::is_some).collect::<Vec<_>>(), [true, true, true, true, false]);
         drop(kept);
-        assert!(!buffer(true, 256_000).is_full);
+        assert!(keep(true, 256_000).is_some());
     }
 
     #[tokio::test(start_paused = true)]

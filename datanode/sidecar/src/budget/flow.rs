@@ -2,15 +2,16 @@
 //!
 //! hyper would queue hundreds of KiB for each receiver. It drops a chunk once it has written it, which shows the progress.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use axum::body::Bytes;
+use datanode::internal::meter::Pacer;
+use datanode::internal::stream::Direction;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::super::stream::Direction;
 use super::{Charge, Exchange, SMALL_BYTES, SWEEP_INTERVAL};
-use crate::mutex::lock;
 
 /// The bytes that each chunk counts beyond its length. A small chunk keeps a larger buffer alive.
 const CHUNK_OVERHEAD: usize = 1 << 10;
@@ -43,28 +44,8 @@ impl Flow {
         flow
     }
 
-    pub(in super::super) fn poll_ready(&self, cx: &Context<'_>) -> Poll<()> {
-        let state = &mut *lock(&self.state);
-        if state.unread < SMALL_BYTES {
-            return Poll::Ready(());
-        }
-        state.reader = Some(cx.waker().clone());
-        Poll::Pending
-    }
-
-    /// Returns a chunk that counts as unread until it is dropped.
-    pub(in super::super) fn send(self: &Arc<Self>, bytes: Bytes) -> Bytes {
-        self.update(|state| {
-            if state.unread == 0 {
-                state.since = Instant::now();
-            }
-            state.unread += bytes.len() + CHUNK_OVERHEAD;
-        });
-        Bytes::from_owner(Chunk { bytes, flow: Arc::clone(self) })
-    }
-
     pub(super) fn unread_since(&self) -> Option<Instant> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         (state.unread > 0).then_some(state.since)
     }
 
@@ -74,10 +55,31 @@ impl Flow {
     }
 
     fn update(&self, change: impl FnOnce(&mut State)) {
-        let state = &mut *lock(&self.state);
+        let state = &mut *self.state.lock();
         change(state);
         state.has_backlog = state.unread >= SMALL_BYTES || (state.has_backlog && state.unread > 0);
         state.charge.set(state.unread + if state.has_backlog { self.backlog } else { 0 });
+    }
+}
+
+impl Pacer for Flow {
+    fn poll_ready(&self, cx: &Context<'_>) -> Poll<()> {
+        let state = &mut *self.state.lock();
+        if state.unread < SMALL_BYTES {
+            return Poll::Ready(());
+        }
+        state.reader = Some(cx.waker().clone());
+        Poll::Pending
+    }
+
+    fn send(self: Arc<Self>, bytes: Bytes) -> Bytes {
+        self.update(|state| {
+            if state.unread == 0 {
+                state.since = Instant::now();
+            }
+            state.unread += bytes.len() + CHUNK_OVERHEAD;
+        });
+        Bytes::from_owner(Chunk { bytes, flow: self })
     }
 }
 

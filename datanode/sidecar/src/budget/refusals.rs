@@ -1,11 +1,9 @@
 //! [`Refusals`]: counts what each limit has refused or ended, and logs that at a limited rate.
 
-use std::sync::Mutex;
+use parking_lot::Mutex;
 use std::time::Duration;
 
 use tokio::time::Instant;
-
-use crate::mutex::lock;
 
 /// Minimum time between two log lines about one limit.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -44,17 +42,17 @@ pub struct Refusals(Mutex<[Count; LABELS.len()]>);
 impl Refusals {
     /// Counts a refusal. The next log line names its cause.
     pub fn count(&self, limit: Limit, cause: &'static str) {
-        let count = &mut lock(&self.0)[limit as usize];
+        let count = &mut self.0.lock()[limit as usize];
         (count.total, count.cause) = (count.total + 1, cause);
     }
 
     /// Returns the label and the total of each limit.
     pub fn totals(&self) -> impl Iterator<Item = (&'static str, u64)> + use<> {
-        LABELS.into_iter().zip(lock(&self.0).map(|count| count.total))
+        LABELS.into_iter().zip(self.0.lock().map(|count| count.total))
     }
 
     pub(super) fn log(&self) {
-        for (limit, count) in LABELS.into_iter().zip(&mut *lock(&self.0)) {
+        for (limit, count) in LABELS.into_iter().zip(&mut *self.0.lock()) {
             if count.total > count.logged && count.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
                 tracing::warn!(
                     limit,

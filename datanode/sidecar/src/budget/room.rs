@@ -4,6 +4,8 @@ use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
+use datanode::internal::meter::{Admission, Place};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 
@@ -19,20 +21,12 @@ pub struct Room {
     budget: Arc<Budget>,
     limit: usize,
     /// Highest descriptor of a connection that is served.
-    pub(in super::super) highest: RawFd,
+    highest: RawFd,
     all: Arc<Semaphore>,
     public: Arc<Semaphore>,
     /// The connections that stay only until they have got their refusal, on a private and on a public port.
     refused: [Arc<Semaphore>; 2],
     searches: [Search; 2],
-}
-
-/// The place of one connection.
-pub struct Place {
-    pub account: Arc<Account>,
-    /// Whether each request must get status 503.
-    pub is_refused: bool,
-    _permits: [Option<OwnedSemaphorePermit>; 2],
 }
 
 impl Room {
@@ -50,18 +44,27 @@ impl Room {
         self.limit - self.all.available_permits()
     }
 
-    /// Finds a place for a new connection. `full_since` is the port's state between calls.
-    pub(in super::super) async fn admit(
-        &self,
-        descriptor: RawFd,
-        is_public: bool,
-        full_since: &mut Option<Instant>,
-    ) -> Place {
+    /// Ends the connections that are furthest beyond their time, and returns whether there was any.
+    fn end_some(&self, only_public: bool) -> bool {
+        let accounts = self.budget.accounts().into_iter().filter(|it| it.is_public || !only_public);
+        // Ending several spares the next connections a search.
+        let ended = ranked(accounts, Account::overdue_percent).take(1 + self.limit / 64);
+        ended.map(|account| account.end(Limit::Connections)).count() > 0
+    }
+}
+
+#[async_trait]
+impl Admission for Room {
+    fn highest_descriptor(&self) -> RawFd {
+        self.highest
+    }
+
+    async fn admit(&self, descriptor: RawFd, is_public: bool, full_since: &mut Option<Instant>) -> Place {
         let take = |places: &Arc<Semaphore>| Arc::clone(places).try_acquire_owned().ok();
-        let place = |is_refused, _permits| Place {
-            account: Account::for_connection(&self.budget, is_public),
+        let place = |is_refused, permits: [Option<OwnedSemaphorePermit>; 2]| Place {
+            meter: Account::for_connection(&self.budget, is_public),
             is_refused,
-            _permits,
+            kept: Box::new(permits),
         };
         loop {
             let public = is_public.then(|| take(&self.public));
@@ -83,27 +86,22 @@ impl Room {
             sleep(POLL).await;
         }
     }
-
-    /// Ends the connections that are furthest beyond their time, and returns whether there was any.
-    fn end_some(&self, only_public: bool) -> bool {
-        let accounts = self.budget.accounts().into_iter().filter(|it| it.is_public || !only_public);
-        // Ending several spares the next connections a search.
-        let ended = ranked(accounts, Account::overdue_percent).take(1 + self.limit / 64);
-        ended.map(|account| account.end(Limit::Connections)).count() > 0
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use datanode::internal::meter::ExchangeMeter as _;
+
     use super::*;
 
     /// Admits a connection that stays until it is ended. Returns its account, unless it is refused.
     async fn connect(room: &Room, is_public: bool, requests: usize) -> Option<Arc<Account>> {
         let place = room.admit(0, is_public, &mut None).await;
-        let account = (!place.is_refused).then(|| Arc::clone(&place.account))?;
+        let account =
+            room.budget.accounts().into_iter().max_by_key(|it| it.id).filter(|_| !place.is_refused)?;
         (0..requests).for_each(|_| account.begin(None).record_response(true));
         tokio::spawn(async move {
-            place.account.end_signal.notified().await;
+            place.meter.end_signal().notified().await;
             drop(place);
         });
         Some(account)
