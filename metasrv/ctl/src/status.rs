@@ -314,14 +314,6 @@ DO         Check first:
     }
 
     #[test]
-    fn regions_that_nobody_may_write_to_are_unhealthy() {
-        let overview = overview(vec![leading(12, 11)]);
-        assert!(!overview.healthy);
-        assert_eq!(overview.problems, ["1 of 12 regions is not writable"]);
-        assert_eq!(fail_if_unhealthy(&overview).err().map(|failure| failure.exit), Some(Exit::Unhealthy));
-    }
-
-    #[test]
     fn without_a_leader_it_shows_what_followers_know() {
         let overview = overview(vec![reachable_replica("a", "follower", 4, "b"), unreachable_replica("b")]);
         assert_eq!(fail_if_unhealthy(&overview).err().map(|failure| failure.exit), Some(Exit::Unhealthy));

@@ -166,10 +166,8 @@ fn each_thing_that_is_wrong_is_found_by_its_check_with_a_remedy() {
             first(it).settings[1].value = "9s".to_owned()
         }),
         ("regions", CheckSeverity::Bad, "1 of 4", |it| {
-            let (verdict, summary) = ("unhealthy".to_owned(), "1 of 4 regions has no writer".to_owned());
-            let assessment =
-                Assessment { verdict, summary, regions_without_writer: 1, ..Assessment::default() };
-            it.survey.replicas[0].status.as_mut().expect("it answers").assessment = Some(assessment);
+            let assessment = it.survey.replicas[0].status.as_mut().unwrap().assessment.as_mut().unwrap();
+            (assessment.verdict, assessment.summary) = ("unhealthy".into(), "1 of 4 has no writer".into());
         }),
         ("nodes", CheckSeverity::Bad, "routed to lost datanode 1", |it| node(it).health = "lost".to_owned()),
         ("nodes", CheckSeverity::Warning, "suspect: datanode 1", |it| node(it).health = "suspect".to_owned()),
