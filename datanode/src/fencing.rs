@@ -121,7 +121,7 @@ impl Default for TestOptions {
 ///         epoch: Option<Epoch>,
 ///         work: impl FnOnce(&mut Vec<Record>) -> T,
 ///     ) -> Result<T, Failure> {
-///         let mut table = self.table.lock();
+///         let mut table = self.table.lock().unwrap();
 ///         let (newest, owner, records) = table.entry(region).or_default();
 ///         let is_own = *owner == self.number && epoch.is_none_or(|epoch| epoch == *newest);
 ///         if is_own { Ok(work(records)) } else { Err(Failure::Refused { newest: *newest }) }
@@ -133,7 +133,7 @@ impl Default for TestOptions {
 ///     async fn open(&self, region: RegionId, epoch: Epoch) -> Result<Vec<Record>, Failure> {
 ///         self.pauses.reach(Point::BeforeRaise).await;
 ///         {
-///             let mut table = self.table.lock();
+///             let mut table = self.table.lock().unwrap();
 ///             let (newest, owner, _) = table.entry(region).or_default();
 ///             if epoch < *newest || (epoch == *newest && *owner != self.number) {
 ///                 return Err(Failure::Refused { newest: *newest });
@@ -154,7 +154,7 @@ impl Default for TestOptions {
 ///         self.transact(region, None, |records| records.clone())
 ///     }
 ///     async fn newest_epoch(&self, region: RegionId) -> Result<Epoch, Failure> {
-///         Ok(self.table.lock().get(&region).map_or(Epoch(0), |(newest, _, _)| *newest))
+///         Ok(self.table.lock().unwrap().get(&region).map_or(Epoch(0), |(newest, _, _)| *newest))
 ///     }
 /// }
 ///
