@@ -98,8 +98,8 @@ async fn writes_go_on_without_metasrv() {
     .await;
 }
 
-/// Goal: a datanode that was replaced without its knowledge acknowledges nothing and shows nothing old. Method: the writer of a region stands still until
-/// another one leads; it goes on, with the belief that it may write.
+/// Goal: a writer that was replaced without noticing acknowledges no write and serves no stale read. Method: pause the writer until
+/// its region has failed over, and then resume it.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_was_replaced_is_refused_by_the_storage() {
     let mut cluster = cluster(2, "10s").await;

@@ -59,7 +59,7 @@ impl Service {
             words.drain(..2);
         }
         match words[..] {
-            // From a client: it goes to whoever owns the region of its key.
+            // Forward a client's request to the writer of its key's region.
             ["put", key, _] | ["get", key] if (1..=120).contains(&key.len()) => {
                 let router = self.router().await;
                 let router = router.map_err(|why| Status::unavailable(format!("{why}. {}", why.advice())))?;
@@ -70,7 +70,7 @@ impl Service {
                 };
                 Ok(router.call_idempotent(key.as_bytes(), LIMIT, call).await?)
             }
-            // From another process: this one owns the region, or refuses.
+            // Serve a forwarded request if this process is the writer, and refuse it otherwise.
             ["at", region, "put", key, value] => {
                 let guard = self.keeper.admit(id(region), key.as_bytes(), ATTEMPT / 2).await?;
                 self.store.put(id(region), guard.epoch(), &[(key, value)]).await?;

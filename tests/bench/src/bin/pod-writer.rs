@@ -51,7 +51,7 @@ impl Frontend {
         Ok(Datanode::new(channel))
     }
 
-    /// Asks whoever owns the region, however long that takes.
+    /// Sends a request to the region's writer, and retries while the region has none.
     async fn ask<T>(
         &self,
         region: u64,
