@@ -334,7 +334,7 @@ impl MetaClient {
     async fn run_round(&self, addresses: Vec<String>, is_first: bool) -> Round {
         let (began, timeouts) = (Instant::now(), self.config().timeouts);
         let patience = MAX_PATIENCE.min(timeouts.ask * 2).min(timeouts.admin / 4);
-        let query = |addr: String| async move { (self.identify(&addr).await, addr) };
+        let query = |addr: String| async move { (self.query_claim_at(&addr).await, addr) };
         let mut queries: FuturesUnordered<_> = addresses.iter().cloned().map(query).collect();
         let mut round = Round { pending: addresses, ..Round::default() };
         let (mut limit, mut own) = (if is_first { self.ask_timeout() } else { patience }, 0);
@@ -356,17 +356,6 @@ impl MetaClient {
         }
         round.pending.iter().for_each(|addr| self.channels().evict_address(addr));
         round
-    }
-
-    /// Returns the claim of the replica at `addr`. An older standby names only its leader, which is then queried too.
-    async fn identify(&self, addr: &str) -> Result<Claim, Status> {
-        let claim = self.query_claim_at(addr).await?;
-        if claim.identity.is_known() || claim.leader.is_empty() || claim.leader == addr {
-            return Ok(claim);
-        }
-        let of_leader =
-            tokio::time::timeout(self.ask_timeout() / 2, self.query_claim_at(&claim.leader)).await;
-        Ok(of_leader.ok().and_then(Result::ok).unwrap_or(claim))
     }
 
     async fn query_claim_at(&self, addr: &str) -> Result<Claim, Status> {

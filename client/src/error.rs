@@ -295,7 +295,7 @@ pub(crate) fn describe(status: &Status) -> String {
         (Code::Unimplemented, "") => {
             "Unimplemented: the server is an older metasrv, or another gRPC service".to_owned()
         }
-        // metactl relies on these prefixes, because the released `ClientError` cannot gain variants for them.
+        // The peer's message alone does not show that the port or the certificate is wrong.
         (code @ (Code::Unimplemented | Code::PermissionDenied | Code::Unauthenticated), message) => {
             format!("{code:?}: {message}")
         }

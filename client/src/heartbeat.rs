@@ -7,7 +7,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use metasrv_core::identity::Identity;
-use metasrv_proto::admin::{Capability, LaneOffer};
+use metasrv_proto::admin::LaneOffer;
 use metasrv_proto::meta::heartbeat_client::HeartbeatClient;
 use metasrv_proto::meta::{HeartbeatRequest, HeartbeatResponse};
 use tokio::sync::mpsc;
@@ -121,13 +121,11 @@ impl MetaClient {
             connection: lent.clone(),
             first: None,
             identity: Identity::UNKNOWN,
-            capabilities: Vec::new(),
             responses: Some(responses),
             disconnected: false,
             unanswered,
         };
         let first = stream.receive().await?;
-        stream.capabilities.clone_from(&first.capabilities);
         stream.identity =
             first.header.as_ref().map_or_default(|it| Identity::new(it.installation, it.lineage));
         stream.first = Some(first);
@@ -221,8 +219,6 @@ pub struct HeartbeatStream {
     connection: PooledChannel,
     first: Option<HeartbeatResponse>,
     identity: Identity,
-    /// The capabilities that the handshake offered and the leader supports.
-    capabilities: Vec<i32>,
     /// The gRPC response stream, or `None` after the first error.
     responses: Option<Streaming<HeartbeatResponse>>,
     /// Whether the connection broke without a status from the server.
@@ -269,11 +265,6 @@ impl HeartbeatStream {
     pub fn lane(&self) -> Option<(LaneOffer, u64)> {
         let first = self.first.as_ref()?;
         Some((first.lane?, first.header.as_ref()?.term))
-    }
-
-    /// Returns whether the handshake offered `capability` and the leader supports it.
-    pub fn understands(&self, capability: Capability) -> bool {
-        self.capabilities.contains(&i32::from(capability))
     }
 
     /// Delays the report of a closed connection. `wait` computes the delay from the send time of the latest

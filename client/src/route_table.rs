@@ -89,7 +89,7 @@ impl Route {
 /// write right now.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum RouteState {
-    /// The replica runs an older or newer version, and reported no state that this client knows.
+    /// The replica runs a newer version, and reported a state that this client does not know.
     #[default]
     Unknown,
     /// The route's datanode owns the region.

@@ -10,7 +10,7 @@
 //!
 //! A store that was rolled back can reach the same revisions through different changes. A rollback makes every replica list the
 //! store again. The watcher therefore resumes only at a replica whose last list is older than the store's last confirmation of
-//! the cached routes. Older replicas report neither time, so a cache that has not been current for 30 s never resumes.
+//! the cached routes. Replicas of release 0.1.4 report neither time, so a cache that has not been current for 30 s never resumes.
 //!
 //! A replica that is cut off from the store sends its last routes with their age, and ends the stream. After
 //! such a message, the watcher resumes regardless of age, or it would load a full snapshot on each attempt.

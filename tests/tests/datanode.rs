@@ -312,7 +312,7 @@ async fn health_says_whether_a_datanode_serves() {
     assert!(said.contains("connection refused. Check that the datanode is running"), "{said}");
 }
 
-/// Goal: a put that was allowed, and stood still until another node led its region, is acknowledged to nobody and found by
+/// Goal: a put that was allowed, and stood still until another node owned its region, is acknowledged to nobody and found by
 /// nobody. Method: it stands still after the last look at the right to write; its datanode is stopped until the region is
 /// written to elsewhere.
 #[tokio::test(flavor = "multi_thread")]
@@ -331,7 +331,7 @@ async fn a_put_that_was_allowed_and_comes_too_late_is_not_acknowledged() {
     // The first put there is delayed too.
     put_eventually(&new, region_id, "key", "new").await;
     cluster.datanode(1).process().signal(Signal::CONT);
-    let refused = late.await.unwrap().expect_err("another node leads the region");
+    let refused = late.await.unwrap().expect_err("another node owns the region");
     assert_eq!(refused.code(), Code::Unknown, "the storage had another leader when it came there: {refused}");
     assert_eq!(get(&new, region_id, "key").await.unwrap().as_deref(), Some(&b"new"[..]));
 }

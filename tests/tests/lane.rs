@@ -121,7 +121,7 @@ async fn status_says_who_uses_the_lane() {
 }
 
 /// Goal: the pace follows the fleet's size and mode on open streams, and `status` shows it. Method: one datanode on the SDK with a
-/// region, and one of a released version without. The fleet outgrows the small budget, and then switches to fencing mode.
+/// region, and a plain gRPC client without. The fleet outgrows the small budget, and then switches to fencing mode.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_pace_follows_the_fleet() {
     let cluster = Cluster::builder().timing("10s", "60s", "1s").start().await;
@@ -140,7 +140,7 @@ async fn the_pace_follows_the_fleet() {
     on_lane(&cluster, 1).await;
     shows(100).await;
 
-    let mut released = NodeClient::connect(&addr, node(2).released()).await.unwrap();
+    let mut plain = NodeClient::connect(&addr, node(2).plain()).await.unwrap();
     let mut others = JoinSet::new();
     for id in 3..u64::from(SMALL_FLEET) * 6 / 5 {
         let (addr, node) = (addr.clone(), node(id));
@@ -155,7 +155,7 @@ async fn the_pace_follows_the_fleet() {
     on_lane(&cluster, 0).await;
     eventually(LIMIT, "the SDK sends no datagram between two heartbeats", async || {
         let before = (metric(&cluster, "datagrams_total").await, sdk.task.responses());
-        released.call().await.unwrap();
+        plain.call().await.unwrap();
         tokio::time::sleep(Duration::from_secs(2)).await;
         let after = (metric(&cluster, "datagrams_total").await, sdk.task.responses());
         if after.0 == before.0 && after.1 > before.1 {
@@ -166,9 +166,9 @@ async fn the_pace_follows_the_fleet() {
     })
     .await;
 
-    // The released datanode cannot be told to pause. It gets no answer, which makes it back off.
-    released.call().await.unwrap();
-    let (first, key) = released.lane().unwrap();
+    // The plain client cannot be told to pause. It gets no answer, which makes it back off.
+    plain.call().await.unwrap();
+    let (first, key) = plain.lane().unwrap();
     let declined = async || metric(&cluster, r#"datagrams_total{outcome="declined"}"#).await;
     let (socket, before) = (UdpSocket::bind("127.0.0.1:0").await.unwrap(), declined().await);
     socket.send_to(&Datagram { sequence: 1, ..first }.sign(&key), &addr).await.unwrap();

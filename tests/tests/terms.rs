@@ -43,9 +43,7 @@ async fn a_leader_that_hears_of_a_higher_term_leads_above_it() {
         let _ = node.beat().await;
         let second = cluster.leader_after(500).await;
         assert_eq!(second.term, 501);
-        // The second wording is that of the released versions, beside which this test also runs.
-        let is_reported =
-            |log: &str| log.contains("the store was rolled back") || log.contains("the store was set back");
+        let is_reported = |log: &str| log.contains("the store was rolled back");
         cluster.replicas[first.replica].process().wait_until_log("the rollback", is_reported).await;
 
         let replica = &cluster.replicas[second.replica];
@@ -144,8 +142,7 @@ async fn an_embedded_replica_leads_above_it_after_a_start() {
     let status = process.ended(LONG).await;
     assert_eq!(status.code(), Some(1));
     let log = process.log();
-    // The second wording is that of the released versions.
-    assert!(log.contains("Restart the replica") || log.contains("start again"), "{log}");
+    assert!(log.contains("Restart the replica"), "{log}");
     cluster.start_replica(0);
     assert_eq!(cluster.leader_after(500).await.term, 501);
 }

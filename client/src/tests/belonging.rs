@@ -61,16 +61,6 @@ async fn a_client_that_started_before_its_installation_chooses_once() {
 }
 
 #[tokio::test]
-async fn an_older_standby_is_identified_by_its_leader() {
-    let (own, standby, foreign) = (leader_of(1, 1).await, leader_of(0, 9).await, leader_of(0, 9).await);
-    foreign.set_installation(0xbad);
-    standby.set_installation(0);
-    standby.set_leader(Some((&foreign.addr, 9)));
-    let error = client([own.addr.as_str(), &standby.addr]).ask_leader().await.unwrap_err();
-    assert!(matches!(error, ClientError::SeveralClusters { .. }), "{error}");
-}
-
-#[tokio::test]
 async fn a_copy_is_joined_only_after_the_own_cluster_is_gone() {
     let (own, copy) = (leader_of(1, 3).await, leader_of(2, 10_003).await);
     let client = client([own.addr.as_str(), &copy.addr]);

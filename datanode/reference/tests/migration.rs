@@ -9,16 +9,16 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use metasrv_fakes::replica::{FakeMetasrv, FakeStream, answer, header, renewal, within};
+use metasrv_fakes::replica::{FakeMetasrv, FakeStream, header, renewal, within};
 use metasrv_proto::admin::instruction::Action;
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::key_value_stream_client::KeyValueStreamClient;
 use metasrv_proto::admin::{
-    Capability, CatchUpRegions, DatanodeStatusRequest, DatanodeStatusResponse, DowngradeRegions,
-    FollowRegions, GetRequest, Instruction, KeyRange, OpenRegions, PutRequest, RegionOutcome, RegionTarget,
-    ScanRequest, StreamedPut, UpgradeRegions,
+    CatchUpRegions, DatanodeStatusRequest, DatanodeStatusResponse, DowngradeRegions, FollowRegions,
+    GetRequest, Instruction, KeyRange, OpenRegions, PutRequest, RegionOutcome, RegionTarget, ScanRequest,
+    StreamedPut, UpgradeRegions,
 };
-use metasrv_proto::meta::{HeartbeatRequest, HeartbeatResponse, MailboxMessage, RegionRole, mailbox_message};
+use metasrv_proto::meta::{HeartbeatRequest, HeartbeatResponse, MailboxMessage, mailbox_message};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
@@ -36,17 +36,11 @@ struct Node {
 
 impl Node {
     async fn start(fake: &mut FakeMetasrv, place: &Path, id: u64) -> Node {
-        Node::start_with(fake, place, id, &[], &[]).await
+        Node::start_with(fake, place, id, &[]).await
     }
 
-    /// Starts a datanode with further `flags`, under a leader that supports `capabilities`.
-    async fn start_with(
-        fake: &mut FakeMetasrv,
-        place: &Path,
-        id: u64,
-        flags: &[&str],
-        capabilities: &[Capability],
-    ) -> Node {
+    /// Starts a datanode with further `flags`.
+    async fn start_with(fake: &mut FakeMetasrv, place: &Path, id: u64, flags: &[&str]) -> Node {
         let addr = metasrv_fakes::replica::reserved_addr();
         let process = Command::new(env!("CARGO_BIN_EXE_datanode"))
             .args(["run", "--node-id", &id.to_string(), "--metasrv", &fake.addr, "--grpc-addr", &addr])
@@ -62,9 +56,7 @@ impl Node {
             .spawn()
             .unwrap();
         let mut stream = fake.stream().await;
-        let welcome = answer(&stream.request().await, 1);
-        let capabilities = capabilities.iter().copied().map(i32::from).collect();
-        stream.respond(HeartbeatResponse { capabilities, ..welcome }).await;
+        stream.welcome(1).await;
         let channel = Endpoint::from_shared(format!("http://{addr}")).unwrap().connect_lazy();
         Node { process, stream, kv: KeyValueClient::new(channel.clone()), channel, addr, sent: 0 }
     }
@@ -108,18 +100,16 @@ impl Node {
         self.stream.respond(renewal(request, 1)).await;
     }
 
-    /// Renews leases until the datanode reports that it owns a region under `epoch`.
-    async fn leads(&mut self, epoch: u64) {
+    /// Waits until the datanode reports that it owns a region under `epoch`, and grants the lease.
+    async fn owns(&mut self, epoch: u64) {
         loop {
             let request = self.stream.request().await;
             self.renew(&request).await;
-            let leads = |stat: &metasrv_proto::meta::RegionStat| {
-                stat.epoch == epoch && stat.role() == RegionRole::Leader
-            };
-            if request.region_stats.iter().any(leads) {
-                return;
+            if request.region_stats.iter().any(|stat| stat.epoch == epoch && !stat.candidate) {
+                break;
             }
         }
+        within("the region is writable", async { while self.status().await.writable_regions == 0 {} }).await;
     }
 
     /// Tells the datanode to follow, and waits until the copy is warm.
@@ -191,7 +181,7 @@ async fn a_region_moves_under_constant_writes_and_loses_nothing() {
     let mut from = Node::start(&mut fake, place.path(), 1).await;
     let mut to = Node::start(&mut fake, place.path(), 2).await;
     from.instruct_ok(Action::OpenRegions(OpenRegions { regions: vec![target(5)] })).await;
-    from.leads(5).await;
+    from.owns(5).await;
     from.put("first").await.unwrap();
     let candidate = RegionTarget { candidate: true, ..target(5) };
     to.instruct_ok(Action::OpenRegions(OpenRegions { regions: vec![candidate] })).await;
@@ -233,7 +223,7 @@ async fn a_region_moves_under_constant_writes_and_loses_nothing() {
     let caught_up = to.instruct_ok(Action::CatchUpRegions(CatchUpRegions { regions: vec![behind] })).await;
     assert_eq!(caught_up.position, stopped.position, "nobody writes meanwhile");
     to.instruct_ok(Action::UpgradeRegions(UpgradeRegions { regions: vec![target(6)] })).await;
-    to.leads(6).await;
+    to.owns(6).await;
     within("the new leader takes puts", async { while to.put("second").await.is_err() {} }).await;
     tokio::time::timeout(Duration::from_millis(100), std::future::pending::<()>()).await.unwrap_err();
     stop.send_replace(true);
@@ -288,7 +278,7 @@ async fn a_region_whose_files_vanish_is_given_up_and_not_begun_anew() {
     let mut node = Node::start(&mut fake, place.path(), 1).await;
     let open = |target| Action::OpenRegions(OpenRegions { regions: vec![target] });
     node.instruct_ok(open(target(5))).await;
-    node.leads(5).await;
+    node.owns(5).await;
     node.put("first").await.unwrap();
     std::fs::remove_dir_all(place.path().join("shared").join(REGION.to_string())).unwrap();
     assert_eq!(node.put("lost").await.unwrap_err().code(), Code::Unknown);
@@ -306,7 +296,7 @@ async fn a_region_whose_files_vanish_is_given_up_and_not_begun_anew() {
     let missing = node.instruct(open(target(6))).await;
     assert!(missing.error.contains("files of region 3 are missing"), "{missing:?}");
     node.instruct_ok(open(RegionTarget { loss_accepted: true, ..target(7) })).await;
-    node.leads(7).await;
+    node.owns(7).await;
     assert_eq!(node.get("first").await, None);
     node.put("anew").await.unwrap();
 }
@@ -316,17 +306,17 @@ async fn a_region_whose_files_vanish_is_given_up_and_not_begun_anew() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_serves_bounded_reads_in_its_range_and_is_promoted_without_a_load() {
     let (mut fake, place) = (FakeMetasrv::start().await, tempfile::tempdir().unwrap());
-    let (flags, capabilities) = (["--follow-interval", "10m"], [Capability::Followers]);
-    let mut leader = Node::start_with(&mut fake, place.path(), 1, &flags, &capabilities).await;
-    let mut follower = Node::start_with(&mut fake, place.path(), 2, &flags, &capabilities).await;
+    let flags = ["--follow-interval", "10m"];
+    let mut writer = Node::start_with(&mut fake, place.path(), 1, &flags).await;
+    let mut follower = Node::start_with(&mut fake, place.path(), 2, &flags).await;
     let below = |end: &str| Some(KeyRange { keyspace_id: 1, end: end.into(), ..KeyRange::default() });
     let keys = |epoch, end| RegionTarget { range: below(end), ..target(epoch) };
     let open = |target| Action::OpenRegions(OpenRegions { regions: vec![target] });
-    leader.instruct_ok(open(keys(5, ""))).await;
-    leader.leads(5).await;
-    leader.put("a").await.unwrap();
+    writer.instruct_ok(open(keys(5, ""))).await;
+    writer.owns(5).await;
+    writer.put("a").await.unwrap();
     follower.follow(keys(5, "")).await;
-    leader.put("x").await.unwrap();
+    writer.put("x").await.unwrap();
     assert!(follower.get_as_of("a", Some(60_000)).await.is_some());
     assert_eq!(follower.get_as_of("x", Some(60_000)).await, None);
     assert!(follower.get_as_of("x", Some(0)).await.is_some());
@@ -338,7 +328,7 @@ async fn a_follower_serves_bounded_reads_in_its_range_and_is_promoted_without_a_
     assert_eq!(refusal("a", None).await, Code::FailedPrecondition);
     assert_eq!(follower.put("b").await.unwrap_err().code(), Code::FailedPrecondition);
 
-    leader.instruct_ok(open(keys(6, "m"))).await;
+    writer.instruct_ok(open(keys(6, "m"))).await;
     assert_eq!(refusal("a", Some(0)).await, Code::FailedPrecondition, "it has not been told the epoch");
     follower.follow(keys(6, "m")).await;
     assert_eq!(refusal("x", Some(60_000)).await, Code::FailedPrecondition);
@@ -347,21 +337,20 @@ async fn a_follower_serves_bounded_reads_in_its_range_and_is_promoted_without_a_
     assert_eq!((page.pairs.len(), page.range), (1, below("m")));
 
     follower.instruct_ok(open(keys(7, "m"))).await;
-    follower.leads(7).await;
+    follower.owns(7).await;
     follower.put("b").await.unwrap();
-    leader.follow(keys(7, "m")).await;
-    assert!(leader.get_as_of("b", Some(0)).await.is_some());
+    writer.follow(keys(7, "m")).await;
+    assert!(writer.get_as_of("b", Some(0)).await.is_some());
     let counts =
         |status: DatanodeStatusResponse| (status.open_regions, status.followers, status.region_loads);
-    assert_eq!([counts(leader.status().await), counts(follower.status().await)], [(0, 1, 0), (1, 0, 1)]);
+    assert_eq!([counts(writer.status().await), counts(follower.status().await)], [(0, 1, 0), (1, 0, 1)]);
 }
 
 /// Checks that `--ready` fails until metasrv reports the warm-up as complete, or until the limit has passed.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_readiness_probe_waits_for_followers() {
     let (mut fake, place) = (FakeMetasrv::start().await, tempfile::tempdir().unwrap());
-    let capabilities = [Capability::Followers];
-    let node = Node::start_with(&mut fake, place.path(), 1, &[], &capabilities).await;
+    let node = Node::start_with(&mut fake, place.path(), 1, &[]).await;
     assert_eq!(node.health(&[]), Ok(String::new()));
     assert!(node.health(&["-v"]).unwrap().contains("warming up"));
     for flags in [&["--ready"][..], &["--ready", "--live"]] {
@@ -372,8 +361,7 @@ async fn only_the_readiness_probe_waits_for_followers() {
     within("the warm-up ends", async { while node.status().await.warming_up {} }).await;
     assert_eq!(node.health(&["--ready"]), Ok(String::new()));
 
-    let limited =
-        Node::start_with(&mut fake, place.path(), 2, &["--warm-up-limit", "100ms"], &capabilities).await;
+    let limited = Node::start_with(&mut fake, place.path(), 2, &["--warm-up-limit", "100ms"]).await;
     within("the limit passes", async { while limited.status().await.warming_up {} }).await;
     assert_eq!(limited.health(&["--ready"]), Ok(String::new()));
 }

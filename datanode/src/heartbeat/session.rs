@@ -64,13 +64,6 @@ pub(crate) struct DatanodeSession {
     /// epoch again and ends when it is superseded. Otherwise two processes could supersede each other
     /// forever.
     had_stream: bool,
-    /// Whether the connected leader supports digests of region sets.
-    supports_digests: bool,
-    /// Whether the last leader supported a handshake without a list of regions. If the next one does not, it
-    /// asks for the list.
-    supports_digest_handshake: bool,
-    /// Whether this datanode and the connected leader both support followers.
-    reports_followers: bool,
     /// Time at which the batched changes of followers are reported. `None` if there are none.
     follower_deadline: Option<Instant>,
     /// Time at which a request last listed a change of followers.
@@ -91,9 +84,6 @@ impl DatanodeSession {
             replies,
             batch_deadline: None,
             had_stream: false,
-            supports_digests: false,
-            supports_digest_handshake: false,
-            reports_followers: false,
             follower_deadline: None,
             followers_reported_at: None,
             last_logged_error: None,
@@ -103,14 +93,13 @@ impl DatanodeSession {
 
     /// Builds a heartbeat that is sent between two scheduled ones.
     fn unscheduled_report(&mut self) -> HeartbeatRequest {
-        self.request(ReportKind::Unscheduled, self.shared.keeper.unscheduled_report(self.supports_digests))
+        self.request(ReportKind::Unscheduled, self.shared.keeper.unscheduled_report())
     }
 
     /// Returns the follower set for a request, if it needs one.
     fn follower_set(&mut self, kind: ReportKind) -> Option<FollowerSet> {
         self.follower_deadline = None;
-        let is_wanted = self.reports_followers || kind == ReportKind::Handshake;
-        let set = self.shared.keeper.followers.as_ref().filter(|_| is_wanted)?.report(kind)?;
+        let set = self.shared.keeper.followers.as_ref()?.report(kind)?;
         if !set.followers.is_empty() || !set.closed_region_ids.is_empty() {
             self.followers_reported_at = Some(Instant::now());
         }
@@ -137,7 +126,7 @@ impl DatanodeSession {
         let mut request = HeartbeatRequest {
             duration_since_epoch,
             region_stats,
-            region_set: (handshake || self.supports_digests).then_some(region_set),
+            region_set: Some(region_set),
             capabilities: if handshake { self.shared.capabilities.clone() } else { Vec::new() },
             info: handshake.then(|| Box::new(self.shared.info.clone())),
             directory_lock: self.shared.directory_lock.clone().filter(|_| handshake).map(Box::new),
@@ -187,11 +176,7 @@ impl SessionNode for DatanodeSession {
 
     fn handshake(&mut self) -> HeartbeatRequest {
         let keeper = &self.shared.keeper;
-        let report = if self.supports_digest_handshake {
-            keeper.digest_handshake()
-        } else {
-            keeper.report(true, true)
-        };
+        let report = if self.had_stream { keeper.digest_handshake() } else { keeper.report(true) };
         let mut handshake = self.request(ReportKind::Handshake, report);
         handshake.capabilities.push(Capability::DigestHandshake.into());
         if self.shared.udp_enabled.load(Ordering::Relaxed) {
@@ -203,14 +188,14 @@ impl SessionNode for DatanodeSession {
     }
 
     fn heartbeat(&mut self) -> HeartbeatRequest {
-        self.request(ReportKind::Scheduled, self.shared.keeper.report(false, self.supports_digests))
+        self.request(ReportKind::Scheduled, self.shared.keeper.report(false))
     }
 
     async fn unscheduled(&mut self) -> HeartbeatRequest {
         loop {
             let gathered = self.batch_deadline;
             let followers = self.shared.keeper.followers.as_ref();
-            let followers = followers.filter(|_| self.reports_followers && self.follower_deadline.is_none());
+            let followers = followers.filter(|_| self.follower_deadline.is_none());
             tokio::select! {
                 biased;
                 Some(reply) = self.replies.recv() => return self.reply(reply),
@@ -243,20 +228,7 @@ impl SessionNode for DatanodeSession {
         self.shared.keeper.membership.join(stream.identity());
         self.shared.has_stream.store(true, Ordering::Relaxed);
         self.shared.served.reset();
-        self.supports_digests = stream.understands(Capability::RegionSets);
-        let could_omit_list = std::mem::replace(
-            &mut self.supports_digest_handshake,
-            stream.understands(Capability::DigestHandshake),
-        );
-        if could_omit_list && !self.supports_digests {
-            // This leader has taken the handshake for an empty list.
-            self.shared.keeper.report_now();
-        }
         self.batch_deadline = None;
-        if let Some(followers) = &self.shared.keeper.followers {
-            self.reports_followers = stream.understands(Capability::Followers);
-            followers.set_supported(self.reports_followers);
-        }
         self.last_logged_error = None;
         self.shared.streams.fetch_add(1, Ordering::Relaxed);
         let leader = stream.leader();

@@ -82,8 +82,7 @@ async fn offer(shared: &HeartbeatState, addr: &str) -> Option<String> {
         let Some(after) = response.list_after_region_id else {
             return Some(response.leader).filter(|leader| !leader.is_empty());
         };
-        // A replica of an older release asks such a server too, and fails the recovery after an error.
-        page = Some(if stores_no_regions { StoragePage::default() } else { list(shared, after).await });
+        page = Some(list(shared, after).await);
     }
 }
 

@@ -189,7 +189,7 @@ mod tests {
         fn heartbeat(&self, rcus: i64, wcus: i64) {
             let stat = RegionStat { region: REGION, rcus, wcus, ..RegionStat::default() };
             *self.embedder.stats.lock() = vec![stat];
-            self.keeper.report(false, true);
+            self.keeper.report(false);
         }
 
         async fn find(&self, by_bytes: bool) -> RegionOutcome {
@@ -301,7 +301,7 @@ mod tests {
         let listed = [0, 3, 3, 0].map(|rcus| {
             *datanode.embedder.stats.lock() =
                 vec![RegionStat { region: REGION, rcus, ..RegionStat::default() }];
-            let (_, (stats, _)) = datanode.keeper.report(false, true);
+            let (_, (stats, _)) = datanode.keeper.report(false);
             stats.first().map(|stat| stat.rcus)
         });
         assert_eq!(listed, [Some(0), Some(3), None, Some(0)]);

@@ -270,25 +270,24 @@ impl RegionAliveKeeper {
 
     /// Returns the timestamp and region report for a handshake or scheduled heartbeat. The report lists
     /// either all regions, or their digest and the changes since the previous heartbeat.
-    pub(crate) fn report(&self, handshake: bool, knows_sets: bool) -> (u64, ReportBody) {
-        self.build_report(if handshake { Occasion::Handshake } else { Occasion::Heartbeat }, knows_sets)
+    pub(crate) fn report(&self, handshake: bool) -> (u64, ReportBody) {
+        self.build_report(if handshake { Occasion::Handshake } else { Occasion::Heartbeat })
     }
 
     /// Returns the timestamp and region report for a handshake that carries the digest instead of the list.
     pub(crate) fn digest_handshake(&self) -> (u64, ReportBody) {
-        self.build_report(Occasion::DigestHandshake, true)
+        self.build_report(Occasion::DigestHandshake)
     }
 
     /// Returns the timestamp and region report for an unscheduled heartbeat. On a datanode with many regions,
     /// it skips collecting statistics.
-    pub(crate) fn unscheduled_report(&self, knows_sets: bool) -> (u64, ReportBody) {
-        let is_brief = knows_sets
-            && self.len() > BRIEF_REPORT_THRESHOLD
-            && !self.full_list_requested.load(Ordering::Acquire);
-        self.build_report(if is_brief { Occasion::Brief } else { Occasion::Heartbeat }, knows_sets)
+    pub(crate) fn unscheduled_report(&self) -> (u64, ReportBody) {
+        let is_brief =
+            self.len() > BRIEF_REPORT_THRESHOLD && !self.full_list_requested.load(Ordering::Acquire);
+        self.build_report(if is_brief { Occasion::Brief } else { Occasion::Heartbeat })
     }
 
-    fn build_report(&self, occasion: Occasion, knows_sets: bool) -> (u64, ReportBody) {
+    fn build_report(&self, occasion: Occasion) -> (u64, ReportBody) {
         let is_brief = occasion == Occasion::Brief;
         let stats = if is_brief { Vec::new() } else { self.server.stats() };
         let mut reports = self.reporter.lock();
@@ -302,7 +301,7 @@ impl RegionAliveKeeper {
             // If the leader asks for the list, it gets it at once.
             self.listed_at_ms.store(0, Ordering::Release);
             reports.digest_report(&mut open, stats, duration_ms)
-        } else if occasion.is_handshake() || wanted || !knows_sets {
+        } else if occasion.is_handshake() || wanted {
             self.listed_at_ms.store(duration_ms, Ordering::Release);
             reports.full_report(&mut open, stats, duration_ms)
         } else if is_brief {
@@ -549,11 +548,7 @@ impl RegionAliveKeeper {
                 lease.duration_since_epoch
             ));
         };
-        let length = match lease.lease_ms {
-            // A server without this project's protocol extensions sets only `lease_seconds`.
-            0 => Duration::from_secs(lease.lease_seconds),
-            millis => Duration::from_millis(millis),
-        };
+        let length = Duration::from_millis(lease.lease_ms);
         let regions = self.open_regions();
         let mut revived = BTreeSet::new();
         if by_stream

@@ -27,16 +27,6 @@ const MAX_FOLLOWERS: usize = 50_000;
 /// Limits of [`Following::follow_interval`](crate::Following::follow_interval).
 const INTERVAL_LIMITS: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(600));
 
-/// Whether the datanode keeps followers.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Mode {
-    Keeping,
-    /// The latest metasrv leader does not support followers.
-    Unsupported,
-    /// The heartbeat task is ending. This mode is final.
-    Ending,
-}
-
 /// The followers of a datanode whose region server offers [`Following`](crate::Following).
 pub(crate) struct FollowerTable {
     entries: RwLock<Entries>,
@@ -44,7 +34,8 @@ pub(crate) struct FollowerTable {
     clock: Arc<dyn Clock>,
     interval: Duration,
     serves_reads: bool,
-    mode: watch::Sender<Mode>,
+    /// Whether the heartbeat task is ending. The flag is never cleared.
+    closing: watch::Sender<bool>,
     warmed_up: watch::Sender<bool>,
 }
 
@@ -72,7 +63,7 @@ impl FollowerTable {
             clock,
             interval: following.follow_interval().clamp(INTERVAL_LIMITS.0, INTERVAL_LIMITS.1),
             serves_reads: fences && following.serves_reads(),
-            mode: watch::Sender::new(Mode::Keeping),
+            closing: watch::Sender::new(false),
             warmed_up: watch::Sender::new(false),
         })
     }
@@ -90,7 +81,7 @@ impl FollowerTable {
     /// Adds a follower of a region that has none.
     ///
     /// # Errors
-    /// Fails if the datanode keeps no followers now, has too many, or is taking keys over from the region.
+    /// Fails if the datanode is shutting down, has too many, or is taking keys over from the region.
     pub(crate) fn insert(
         &self,
         region: RegionId,
@@ -99,19 +90,18 @@ impl FollowerTable {
         phase: CopyPhase,
     ) -> Result<Arc<Follower>, RegionError> {
         let mut entries = self.entries_mut();
-        let refusal = match *self.mode.borrow() {
-            Mode::Unsupported => Some("the current metasrv leader does not support followers".to_owned()),
-            Mode::Ending => Some("the datanode is shutting down".to_owned()),
-            Mode::Keeping if entries.sources.contains_key(&region) => Some(
-                "another region on this datanode is taking over keys of this region; retry later".to_owned(),
-            ),
-            Mode::Keeping if entries.followers.len() >= MAX_FOLLOWERS => Some(format!(
+        if *self.closing.borrow() {
+            return Err(RegionError::new("the datanode is shutting down"));
+        }
+        if entries.sources.contains_key(&region) {
+            return Err(RegionError::new(
+                "another region on this datanode is taking over keys of this region; retry later",
+            ));
+        }
+        if entries.followers.len() >= MAX_FOLLOWERS {
+            return Err(RegionError::new(format!(
                 "the datanode has reached its limit of {MAX_FOLLOWERS} followers; add datanodes"
-            )),
-            Mode::Keeping => None,
-        };
-        if let Some(refusal) = refusal {
-            return Err(RegionError::new(refusal));
+            )));
         }
         let (ledger, clock) = (Arc::clone(&self.ledger), Arc::clone(&self.clock));
         let follower = Arc::new(Follower::new(region, epoch, range, phase, self.interval, ledger, clock));
@@ -134,18 +124,9 @@ impl FollowerTable {
         (SourceReservation { table: self, source }, entries.followers.get(&source).cloned())
     }
 
-    /// Records whether the leader of a new stream supports followers. If not, there is nothing to warm up.
-    pub(crate) fn set_supported(&self, is_supported: bool) {
-        let wanted = if is_supported { Mode::Keeping } else { Mode::Unsupported };
-        self.mode.send_if_modified(|mode| *mode != Mode::Ending && std::mem::replace(mode, wanted) != wanted);
-        if !is_supported {
-            self.set_warmed_up();
-        }
-    }
-
     /// Permanently refuses new followers, and has the executor close the existing ones.
     pub(crate) fn begin_closing(&self) {
-        self.mode.send_replace(Mode::Ending);
+        self.closing.send_replace(true);
     }
 
     /// Ends all followers without closing them, because the executor has stopped.
@@ -155,14 +136,10 @@ impl FollowerTable {
         followers.values().for_each(|follower| follower.end());
     }
 
-    /// Returns whether the datanode may keep followers.
-    pub(crate) fn is_keeping(&self) -> bool {
-        *self.mode.borrow() == Mode::Keeping
-    }
-
-    /// Returns a receiver that is notified when the result of [`is_keeping`](Self::is_keeping) may have changed.
-    pub(crate) fn mode_changes(&self) -> watch::Receiver<Mode> {
-        self.mode.subscribe()
+    /// Waits until [`begin_closing`](Self::begin_closing) has been called.
+    pub(crate) async fn closing_begun(&self) {
+        // The table owns the sender, so the channel stays open.
+        let _ = self.closing.subscribe().wait_for(|is_closing| *is_closing).await;
     }
 
     pub(crate) fn set_warmed_up(&self) {

@@ -172,6 +172,6 @@ async fn a_node_comes_back_after_a_reset() {
     node.old.kill();
     let mut new = node.new.stream().await;
     let handshake = new.welcome(2).await;
-    assert_eq!(handshake.region_stats.len(), 1);
+    assert_eq!(handshake.region_set.unwrap().count, 1);
     eventually("it is followed", || node.task.streams() == 2).await;
 }

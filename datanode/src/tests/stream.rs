@@ -123,11 +123,10 @@ async fn changes_of_regions_are_reported_at_once() {
     let report = stream.request().await;
     assert_eq!((report.region_stats[0].region_id, report.region_stats[0].epoch), (5, 2));
     stream.respond(super::renewal(&report, 1)).await;
-    let leased = stream.request().await;
-    assert_eq!(leased.region_stats[0].role, 0, "it says that it may write");
+    stream.request().await;
     assert!(node.task.keeper().write_guard(RegionId(5)).is_ok());
     tell.send(RegionServerEvent::Deregistered(RegionId(5))).await.unwrap();
-    assert!(stream.request().await.region_stats.is_empty());
+    assert_eq!(stream.request().await.region_set.unwrap().closed_region_ids, [5]);
 }
 
 /// Checks that the same incarnation reconnects after a clean end of the stream, a transport error, and an

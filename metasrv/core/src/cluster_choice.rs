@@ -43,7 +43,7 @@ pub struct Answer<'a> {
     pub identity: Identity,
     /// Whether the client was configured with the replica's address.
     pub is_configured: bool,
-    /// `None` if the replica knows no current leader, or is too old to report the term's age.
+    /// `None` if the replica knows no current leader.
     pub leader: Option<Sighting<'a>>,
 }
 

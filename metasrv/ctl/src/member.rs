@@ -158,7 +158,6 @@ mod tests {
         assert_eq!(cells, ["m1", "a:1", "standby", "-", "3s", "ago", "0.1.1", "93f02f1"], "{shown}");
     }
 
-    /// An older replica keeps naming the leader that it last saw.
     #[test]
     fn a_stale_list_has_no_leader_and_shows_its_age() {
         let members = vec![Member { name: "m1".into(), role: "leader".into(), term: 3, ..Member::default() }];

@@ -19,17 +19,11 @@ pub fn find_strangers(
     pin: Option<InstallationPin>,
 ) -> Result<Vec<(String, String)>, Disagreement> {
     let is_listed = |addr: &str| configured.iter().any(|it| it == addr);
-    // An older standby reports no installation, so its leader answers for it.
-    let is_named = |addr: &str| {
-        statuses
-            .iter()
-            .any(|(at, status)| is_listed(at) && status.installation == 0 && status.leader_addr == addr)
-    };
     let new = Memory { pin, ..Memory::default() };
     let (addrs, answers): (Vec<&str>, Vec<Answer<'_>>) = statuses
         .iter()
         .map(|(addr, status)| (*addr, answer(status)))
-        .filter(|(addr, it)| (is_listed(addr) || is_named(addr)) && new.kinship(it) == Kinship::Own)
+        .filter(|(addr, it)| is_listed(addr) && new.kinship(it) == Kinship::Own)
         .unzip();
     let identity = match choose(&new, &answers, configured.len(), false) {
         Choice::Join(identity) => identity,
@@ -75,20 +69,14 @@ mod tests {
         let status =
             |installation| GetStatusResponse { installation, lineage: 5, ..GetStatusResponse::default() };
         let (own, foreign) = (status(1), status(2));
-        let released = GetStatusResponse { leader_addr: "b".to_owned(), ..GetStatusResponse::default() };
         let strangers = |configured: &[&str], pin: &str| {
             let configured: Vec<String> = configured.iter().map(|addr| (*addr).to_owned()).collect();
-            let found = find_strangers(
-                &[("a", &own), ("b", &foreign), ("c", &released)],
-                &configured,
-                pin.parse().ok(),
-            );
+            let found = find_strangers(&[("a", &own), ("b", &foreign)], &configured, pin.parse().ok());
             found
                 .map(|found| found.into_iter().map(|(addr, _)| addr).collect::<String>())
                 .map_err(|all| all.len())
         };
         assert_eq!(strangers(&["a", "b"], ""), Err(2));
-        assert_eq!(strangers(&["a", "c"], ""), Err(2));
         assert_eq!(strangers(&["a"], ""), Ok("b".to_owned()));
         assert_eq!(strangers(&["a", "b"], "0000000000000002"), Ok("a".to_owned()));
     }

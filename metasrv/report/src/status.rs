@@ -145,11 +145,11 @@ impl From<&GetStatusResponse> for ClusterCounts {
             nodes: Some(leader.nodes),
             nodes_connected: Some(leader.nodes_connected),
             regions: Some(leader.regions),
-            regions_writable: Some(leader.assessment.as_ref().map_or(leader.regions_writable, |it| {
+            regions_writable: leader.assessment.as_ref().map(|it| {
                 it.regions_confirmed
                     .saturating_add(it.regions_unconfirmed)
                     .saturating_add(it.regions_in_doubt)
-            })),
+            }),
             heartbeats: Some(leader.heartbeats),
             heartbeat_interval_ms: Some(leader.heartbeat_interval_ms).filter(|ms| *ms != 0),
             region_lease_ms: Some(leader.region_lease_ms).filter(|ms| *ms != 0),

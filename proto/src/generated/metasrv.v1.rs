@@ -31,15 +31,14 @@ pub struct WatchRoutesResponse {
     pub changed: ::prost::alloc::vec::Vec<Route>,
     #[prost(uint64, repeated, tag = "6")]
     pub dropped_region_ids: ::prost::alloc::vec::Vec<u64>,
-    /// Milliseconds since the replica last knew these routes to be current. 0 if they are current, and from
-    /// older versions.
+    /// Milliseconds since the replica last knew these routes to be current. 0 if they are current.
     #[prost(uint64, tag = "7")]
     pub age_ms: u64,
     /// See `ResponseHeader.lineage`.
     #[prost(fixed64, tag = "8")]
     pub lineage: u64,
     /// Milliseconds since the replica last listed the store. The store may have been rolled back before that, so a client
-    /// may resume only with routes that were confirmed later. 0 from older versions.
+    /// may resume only with routes that were confirmed later. 0 from release 0.1.4.
     #[prost(uint64, tag = "9")]
     pub listed_ms_ago: u64,
     /// When the store last confirmed these routes, in milliseconds after the watch began. Negative if that was earlier.
@@ -127,7 +126,7 @@ pub struct RouteFollower {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum RouteState {
-    /// The state is unknown, because the replica has an older version that does not report it.
+    /// metasrv never sends this value.
     Unspecified = 0,
     Serving = 1,
     /// The region is being migrated. Writes pause for some milliseconds during the migration.
@@ -983,7 +982,7 @@ pub struct RegionStorage {
     /// same `id` but different instances have separate copies of the data.
     #[prost(string, tag = "3")]
     pub instance: ::prost::alloc::string::String,
-    /// Whether the datanode can write past its leases while fencing is on. Absent from older versions.
+    /// Whether the datanode can write past its leases while fencing is on.
     #[prost(bool, optional, tag = "4")]
     pub writes_until_refused: ::core::option::Option<bool>,
     /// The storage's URL or path, for display. At most 1,024 bytes.
@@ -2204,8 +2203,7 @@ pub struct ListKeyspacesResponse {
     /// Routes of the requested keyspace's regions, in key order.
     #[prost(message, repeated, tag = "3")]
     pub routes: ::prost::alloc::vec::Vec<Route>,
-    /// Milliseconds since the replica last knew these routes to be current. 0 if they are current, and from
-    /// older versions.
+    /// Milliseconds since the replica last knew these routes to be current. 0 if they are current.
     #[prost(uint64, tag = "4")]
     pub age_ms: u64,
 }
@@ -2224,8 +2222,7 @@ pub struct LocateResponse {
     /// One route for each requested key, in the same order.
     #[prost(message, repeated, tag = "2")]
     pub routes: ::prost::alloc::vec::Vec<Route>,
-    /// Milliseconds since the replica last knew these routes to be current. 0 if they are current, and from
-    /// older versions.
+    /// Milliseconds since the replica last knew these routes to be current. 0 if they are current.
     #[prost(uint64, tag = "3")]
     pub age_ms: u64,
 }
@@ -3111,7 +3108,7 @@ pub struct CandidateRecord {
     #[prost(uint64, tag = "8")]
     pub reserved_term: u64,
     /// Whether this replica adopts a term that was begun on its behalf, in the transaction that ended the
-    /// previous term. Older versions always begin their own terms.
+    /// previous term.
     #[prost(bool, tag = "9")]
     pub takes_begun_term: bool,
     /// Id of the installation that this replica has belonged to so far. 0 if it has not seen one yet.
@@ -3993,7 +3990,7 @@ pub struct Region {
     #[prost(uint64, optional, tag = "14")]
     pub bytes: ::core::option::Option<u64>,
     /// State of the region's writer: `confirmed`, `unconfirmed`, `in_doubt`, `opening`, `moving` or `none`; see
-    /// docs/runbook.md. Empty from standbys and older versions.
+    /// docs/runbook.md. Empty from standbys.
     #[prost(string, tag = "15")]
     pub writer: ::prost::alloc::string::String,
     /// Whether the region was placed by name, so that no automatic move by count takes it.
@@ -4004,7 +4001,7 @@ pub struct Region {
     pub wanted_followers: u32,
     #[prost(message, repeated, tag = "18")]
     pub followers: ::prost::alloc::vec::Vec<RegionFollower>,
-    /// The keys that the region owns. Absent if the region belongs to no keyspace, and from older versions.
+    /// The keys that the region owns. Absent if the region belongs to no keyspace.
     #[prost(message, optional, tag = "19")]
     pub range: ::core::option::Option<KeyRange>,
     /// The two parts of `load`. Also set for a datanode's 20 busiest regions outside keyspaces. Absent if
@@ -4154,8 +4151,7 @@ pub struct ListMembersRequest {}
 pub struct ListMembersResponse {
     #[prost(message, repeated, tag = "1")]
     pub members: ::prost::alloc::vec::Vec<Member>,
-    /// Milliseconds since the responding replica last knew `members` to be current. 0 if they are current, and
-    /// from older versions.
+    /// Milliseconds since the responding replica last knew `members` to be current. 0 if they are current.
     #[prost(uint64, tag = "2")]
     pub age_ms: u64,
     /// Replicas that belonged to the cluster, and have left the election without being replaced.
@@ -4188,10 +4184,10 @@ pub struct Member {
     pub version: ::prost::alloc::string::String,
     #[prost(uint64, tag = "6")]
     pub started_at_ms: u64,
-    /// Whether the replica's version keeps followers when it leads. Absent if the responding replica is older.
+    /// Whether the replica's version keeps followers when it leads.
     #[prost(bool, optional, tag = "7")]
     pub knows_followers: ::core::option::Option<bool>,
-    /// The commit that the replica was built from. Empty if unknown, and for older versions.
+    /// The commit that the replica was built from. Empty if unknown.
     #[prost(string, tag = "8")]
     pub commit: ::prost::alloc::string::String,
 }
@@ -4261,13 +4257,13 @@ pub struct GetStatusResponse {
     /// Prefix of all keys that this replica uses in the store.
     #[prost(string, tag = "17")]
     pub prefix: ::prost::alloc::string::String,
-    /// The replica's wall-clock time when it responded. 0 from older versions.
+    /// The replica's wall-clock time when it responded.
     #[prost(uint64, tag = "18")]
     pub wall_clock_ms: u64,
-    /// The address that the replica advertises to its peers. Empty from older versions.
+    /// The address that the replica advertises to its peers.
     #[prost(string, tag = "19")]
     pub advertise_addr: ::prost::alloc::string::String,
-    /// Whether every region has a writer, and the causes if not. Absent from older versions.
+    /// Whether every region has a writer, and the causes if not.
     #[prost(message, optional, tag = "20")]
     pub assessment: ::core::option::Option<Assessment>,
     /// Number of datanodes that renew their leases over UDP. Absent from a standby, and if UDP renewal is off.
@@ -4279,7 +4275,7 @@ pub struct GetStatusResponse {
     pub followers_wanted: u64,
     #[prost(uint64, tag = "23")]
     pub followers_warm: u64,
-    /// Whether fencing mode is on. Absent from a standby, and from older versions.
+    /// Whether fencing mode is on. Absent from a standby.
     #[prost(message, optional, tag = "24")]
     pub fencing: ::core::option::Option<FencingSummary>,
     /// From the leader: a region up to this id that has no route was dropped or merged. 0 after a restore or a
@@ -4287,7 +4283,7 @@ pub struct GetStatusResponse {
     #[prost(uint64, tag = "25")]
     pub complete_region_id: u64,
     /// Interval between a datanode's UDP renewals. 0 while they are paused, because the fleet is too large. Absent
-    /// from a standby, from older versions, and if UDP renewal is off.
+    /// from a standby, and if UDP renewal is off.
     #[prost(uint64, optional, tag = "26")]
     pub lane_interval_ms: ::core::option::Option<u64>,
     /// The length of the region leases that the leader currently grants, which can exceed `configured_lease_ms`. 0
@@ -6658,7 +6654,7 @@ pub struct SuspectsResponse {
     /// How long the watched leader has been silent.
     #[prost(uint64, tag = "3")]
     pub silent_ms: u64,
-    /// The recent peak of the time for which a message waits in this replica. Absent from an older version.
+    /// The recent peak of the time for which a message waits in this replica.
     #[prost(uint64, optional, tag = "4")]
     pub lag_ms: ::core::option::Option<u64>,
 }

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use metasrv_proto::admin::RenewedSet;
 use metasrv_proto::meta::heartbeat_server::{Heartbeat, HeartbeatServer};
 use metasrv_proto::meta::{
-    AskLeaderRequest, AskLeaderResponse, Error, GrantedRegion, HeartbeatRequest, HeartbeatResponse, Peer,
-    RegionLease, ResponseHeader,
+    AskLeaderRequest, AskLeaderResponse, Error, HeartbeatRequest, HeartbeatResponse, Peer, RegionLease,
+    ResponseHeader,
 };
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -247,15 +248,16 @@ impl Heartbeat for Service {
     }
 }
 
-/// Returns a response that renews the lease of every region in `request` for one minute.
+/// Returns a response that renews the leases of the region set in `request` for one minute.
 pub fn renewal(request: &HeartbeatRequest, term: u64) -> HeartbeatResponse {
-    let regions = request.region_stats.iter().map(|stat| GrantedRegion {
-        region_id: stat.region_id,
-        epoch: stat.epoch,
-        ..GrantedRegion::default()
+    let renewed_set = request.region_set.as_ref().map(|set| RenewedSet {
+        digest: set.digest,
+        count: set.count,
+        version: set.version,
+        ..RenewedSet::default()
     });
     let lease = RegionLease {
-        regions: regions.collect(),
+        renewed_set,
         duration_since_epoch: request.duration_since_epoch,
         lease_ms: 60_000,
         ..RegionLease::default()

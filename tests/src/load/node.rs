@@ -48,7 +48,7 @@ const STATS_PER_HEARTBEAT: u64 = 50;
 /// Number of heartbeats after a handshake without a list, before the SDK sends the statistics that the leader lacks.
 const QUIET_HEARTBEATS: u64 = 4;
 
-/// The capabilities that a node declares. The released SDKs have the first two.
+/// The capabilities that a node declares. A [plain](Datanode::plain) node has the first two.
 static CAPABILITIES: [Capability; 4] =
     [Capability::RegionSets, Capability::RenewalLane, Capability::DigestHandshake, Capability::LanePace];
 
@@ -181,8 +181,8 @@ impl Datanode {
         Datanode { opened: Some(Vec::new()), ..self }
     }
 
-    /// Makes the node list its regions on each stream, and keep the lane's first interval, as released SDKs do.
-    pub fn released(self) -> Datanode {
+    /// Makes the node list its regions on each stream, and keep the lane's first interval, as a plain gRPC client may.
+    pub fn plain(self) -> Datanode {
         Datanode { capabilities: &CAPABILITIES[..2], ..self }
     }
 

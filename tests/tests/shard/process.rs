@@ -19,7 +19,7 @@ async fn expect(client: &Client, method: &str, path: &str, expected: &str) {
     .await;
 }
 
-/// Node 2 starts with a plain port, as a service does that was written for a released version.
+/// Node 2 starts with a plain port.
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_forward_with_tls_exactly_to_those_that_announce_it() {
     let (database, cluster) = (Database::start(), Secured::start(1, 0).await);

@@ -49,7 +49,7 @@ async fn check(clients: &[Client], other: &Sidecar, installation: &str) {
             .with_header("metasrv-forwarded", &other.id.to_string())
             .with_header("via", &format!("1.1 metasrv-{}", other.id))
             .with_header("metasrv-keyspace", KEYSPACE);
-        // Without an installation, this is also the request of an older sidecar, which the owner must serve.
+        // Without an installation, this is also the request of a sidecar of release 0.1.4, which the owner must serve.
         for installation in ["", installation] {
             let client = impostor.clone().with_header("metasrv-installation", installation);
             let seen = addresses(&client, "/keys/a/addresses").await;

@@ -202,29 +202,21 @@ impl InstructionExecutor {
         }
     }
 
-    /// Closes all followers whenever the datanode may keep none: under a metasrv leader that does not support
-    /// them, and at the end of a shutdown. Never returns.
+    /// Closes all followers at the end of a shutdown. Never returns.
     pub(super) async fn dismiss_followers(self: &Arc<Self>) {
         let Some(table) = &self.keeper.followers else { return std::future::pending().await };
-        let mut mode_changes = table.mode_changes();
+        table.closing_begun().await;
         loop {
-            let regions = if table.is_keeping() { Vec::new() } else { table.regions() };
-            for region in regions.iter().copied() {
+            for region in table.regions() {
                 let this = Arc::clone(self);
                 let work = || async move {
-                    if this.keeper.followers.as_ref().is_some_and(|table| !table.is_keeping()) {
-                        this.close_follower(region).await;
-                    }
+                    this.close_follower(region).await;
                     Ok(0)
                 };
                 let limiter = self.limiters.for_action(Action::CloseFollower);
                 let _ = self.work_queues.submit(region, WorkKey::DismissFollower, limiter, work);
             }
-            tokio::select! {
-                biased;
-                _ = mode_changes.changed() => {}
-                () = tokio::time::sleep(DISMISS_INTERVAL), if !regions.is_empty() => {}
-            }
+            tokio::time::sleep(DISMISS_INTERVAL).await;
         }
     }
 }

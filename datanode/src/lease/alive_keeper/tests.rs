@@ -201,7 +201,7 @@ async fn a_region_that_was_closed_and_opened_again_needs_a_new_answer() {
 async fn reports_join_what_the_keeper_and_the_embedder_know() {
     let bench = bench([(2, 7), (1, 1)]);
     bench.grant([(2, 7)]).unwrap();
-    let (_, (report, _)) = bench.keeper.report(true, true);
+    let (_, (report, _)) = bench.keeper.report(true);
     let seen: Vec<_> = report
         .iter()
         .map(|stat| (stat.region_id, stat.epoch, stat.role(), stat.rcus, stat.engine.as_str()))
@@ -218,7 +218,7 @@ async fn reports_join_what_the_keeper_and_the_embedder_know() {
 #[tokio::test(start_paused = true)]
 async fn the_largest_changes_are_said_first() {
     let bench = bench((1..=200).map(|region| (region, 1)));
-    bench.keeper.report(true, true);
+    bench.keeper.report(true);
     let busy = |region: u64| RegionStat {
         region: RegionId(region),
         wcus: i64::try_from(region * 100).unwrap(),
@@ -226,7 +226,7 @@ async fn the_largest_changes_are_said_first() {
     };
     *bench.roles.1.lock() = (1..=200).map(busy).collect();
     let listed = || -> Vec<u64> {
-        let (_, (report, _)) = bench.keeper.report(false, true);
+        let (_, (report, _)) = bench.keeper.report(false);
         report.iter().map(|stat| stat.region_id).collect()
     };
     assert_eq!(listed(), (151..=200).collect::<Vec<_>>());
@@ -236,13 +236,13 @@ async fn the_largest_changes_are_said_first() {
 #[tokio::test(start_paused = true)]
 async fn a_stats_interval_delays_changed_regions_but_not_the_totals() {
     let bench = bench([(1, 1)]);
-    bench.keeper.report(true, true);
+    bench.keeper.report(true);
     bench.keeper.set_stats_interval(4_000);
     let mut reports = Vec::new();
     for rcus in [800, 0, 800, 0] {
         tokio::time::advance(Duration::from_secs(1)).await;
         *bench.roles.1.lock() = vec![RegionStat { region: RegionId(1), rcus, ..RegionStat::default() }];
-        let (_, (listed, set)) = bench.keeper.report(false, true);
+        let (_, (listed, set)) = bench.keeper.report(false);
         reports.push((set.rcus, listed.first().map(|stat| stat.rcus)));
     }
     assert_eq!(reports, [(800, None), (0, None), (800, None), (0, Some(400))]);
@@ -261,7 +261,7 @@ async fn statistics_follow_a_handshake_without_a_list() {
     *bench.roles.1.lock() = (1..=2_000).map(stat).collect();
     let (_, (listed, set)) = bench.keeper.digest_handshake();
     assert_eq!((listed.len(), set.complete, set.count, set.rcus), (0, false, 2_000, 1_000));
-    let heartbeats: Vec<_> = (0..11).map(|_| bench.keeper.report(false, true).1.0).collect();
+    let heartbeats: Vec<_> = (0..11).map(|_| bench.keeper.report(false).1.0).collect();
     let sizes: Vec<usize> = heartbeats.iter().map(Vec::len).collect();
     assert_eq!(sizes, [0, 0, 0, 0, 165, 167, 167, 167, 167, 167, 0]);
     let regions: BTreeSet<u64> = heartbeats.iter().flatten().map(|stat| stat.region_id).collect();
@@ -393,19 +393,19 @@ async fn only_scheduled_heartbeats_of_a_large_datanode_collect_figures() {
     );
     let open = |region| keeper.apply_event(RegionServerEvent::Registered(RegionId(region), Epoch(1)));
     (1..=3_000).for_each(open);
-    keeper.report(true, true);
+    keeper.report(true);
     let last = RegionStat { region: RegionId(7_975), rcus: 1, approximate_bytes: 9, ..RegionStat::default() };
     told.1.lock().extend([RegionStat { region: RegionId(1), rcus: 1, ..RegionStat::default() }, last]);
     let mut collections = 0;
     for first in (3_001..7_976).step_by(25) {
         tokio::time::advance(Duration::from_millis(5)).await;
         (first..first + 25).for_each(open);
-        let (_, (listed, set)) = keeper.unscheduled_report(true);
+        let (_, (listed, set)) = keeper.unscheduled_report();
         assert!(set.count == first + 24 && listed.iter().any(|stat| stat.region_id == first));
         collections += set.rcus;
     }
     assert_eq!(collections, 0);
-    let (_, (listed, set)) = keeper.report(false, true);
+    let (_, (listed, set)) = keeper.report(false);
     assert_eq!(set.rcus, 2);
     assert!(listed.iter().any(|stat| (stat.region_id, stat.approximate_bytes) == (7_975, 9)));
 }

@@ -150,7 +150,7 @@ fn a_steady_request_lists_nothing_but_what_has_changed_and_whose_turn_it_is() {
     let mut largest = 0;
     for _ in 0..610 {
         world.step(Step::Pass(999));
-        let (_, (stats, set)) = world.sides[0].keeper.report(false, true);
+        let (_, (stats, set)) = world.sides[0].keeper.report(false);
         assert!(!set.complete && set.count == 10_000);
         largest = largest.max(stats.len());
         listed.extend(stats.iter().map(|stat| stat.region_id));
@@ -159,7 +159,7 @@ fn a_steady_request_lists_nothing_but_what_has_changed_and_whose_turn_it_is() {
     assert!(largest <= 18, "{largest} were listed at once");
     world.event(RegionServerEvent::Registered(RegionId(77_777), Epoch(3)));
     world.event(RegionServerEvent::Deregistered(RegionId(5)));
-    let (_, (stats, set)) = world.sides[0].keeper.report(false, true);
+    let (_, (stats, set)) = world.sides[0].keeper.report(false);
     assert!(stats.iter().any(|stat| (stat.region_id, stat.epoch) == (77_777, 3)));
     assert_eq!(set.closed_region_ids, [5]);
 }

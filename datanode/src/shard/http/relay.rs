@@ -119,7 +119,7 @@ impl Relay {
         let upgrade = upgrade.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS);
         let version = response.version();
         headers::prepare_response(&mut response, &self.gateway, upgrade.is_some());
-        // The owner ends the stream too, unless it is paused or has an older version.
+        // The owner ends the stream too, unless it is paused.
         let ended = || Ending::at(self.owner_changed(key, route.node_id));
         let Some(client) = upgrade else {
             let response = check_outcome(response).await?;

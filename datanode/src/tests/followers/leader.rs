@@ -9,7 +9,7 @@ use metasrv_client::{MetaClient, MetaClientConfig, Role};
 use metasrv_core::follower::hash_follower;
 use metasrv_core::time::{BootTime, Clock};
 use metasrv_fakes::replica::{answer, header, renewal};
-use metasrv_proto::admin::{Capability, Instruction, RegionOutcome};
+use metasrv_proto::admin::{Instruction, RegionOutcome};
 use metasrv_proto::meta::heartbeat_server::{Heartbeat, HeartbeatServer};
 use metasrv_proto::meta::mailbox_message::Payload;
 use metasrv_proto::meta::{
@@ -30,8 +30,6 @@ type Responses = mpsc::Sender<Result<HeartbeatResponse, Status>>;
 
 #[derive(Default)]
 pub struct LeaderState {
-    /// Whether the leader omits `CAPABILITY_FOLLOWERS`.
-    pub is_old: bool,
     /// Whether the leader refuses streams.
     pub is_down: bool,
     /// Whether the leader answers `warming_up` with `followers_ready`.
@@ -60,12 +58,11 @@ impl LeaderState {
         }
         let mut response = renewal(&request, 1);
         response.capabilities = request.capabilities.clone();
-        response.capabilities.retain(|it| !self.is_old || *it != i32::from(Capability::Followers));
         response.region_lease.as_mut().unwrap().closeable_region_ids = std::mem::take(&mut self.closeable);
         if request.sequence == 1 || request.follower_set.as_ref().is_some_and(|set| set.complete) {
             self.followers.clear();
         }
-        if let Some(set) = request.follower_set.as_ref().filter(|_| !self.is_old) {
+        if let Some(set) = &request.follower_set {
             self.followers.retain(|region, _| !set.closed_region_ids.contains(region));
             for stat in &set.followers {
                 self.followers

@@ -92,20 +92,3 @@ async fn the_list_is_sent_on_request_and_in_a_handshake() {
     assert_eq!((rig.task.streams(), rig.reported()), (2, Some((5, FollowerState::Warm))));
     assert_eq!(rig.leader().mismatches, 1);
 }
-
-#[tokio::test(start_paused = true)]
-async fn a_leader_without_the_capability_ends_followers_and_the_warm_up() {
-    let rig = Rig::start_with(Script::default(), LeaderState::default()).await;
-    rig.run(follow(target(1, 5))).await;
-    rig.leader().is_old = true;
-    rig.break_stream().await;
-    assert_eq!(rig.server.take_changes(), ["load 1@5", "close 1"]);
-    assert!(rig.keeper().is_warmed_up() && rig.state().is_none());
-    assert!(requests_during(&rig, 5).await.iter().all(|request| request.follower_set.is_none()));
-
-    rig.leader().is_old = false;
-    rig.break_stream().await;
-    rig.run(follow(target(1, 5))).await;
-    sleep(5 * SECOND).await;
-    assert_eq!(rig.reported(), Some((5, FollowerState::Warm)));
-}

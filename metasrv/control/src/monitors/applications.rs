@@ -23,7 +23,7 @@ use crate::procedures::runner::ProcedureRunner;
 /// Minimum interval between two requested reviews. It grows with the fleet.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Interval between reviews that nothing has requested. Sidecars of older releases request none.
+/// Interval between reviews that nothing has requested.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Interval between reviews while a process is not in good standing, or sidecars have different key rules.

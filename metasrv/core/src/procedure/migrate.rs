@@ -321,8 +321,7 @@ impl Migration {
     /// Returns a human-readable description of the rollback reason `why`.
     pub fn describe(&self, why: &RollbackReason) -> String {
         match why {
-            // A failed open and a failed catch-up are stored as the same reason, which older leaders can
-            // decode.
+            // A failed open and a failed catch-up are stored as the same reason.
             RollbackReason::TargetFailed if self.candidate.is_none() => {
                 "the target failed to open the region".to_owned()
             }

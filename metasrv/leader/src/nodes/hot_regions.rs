@@ -105,8 +105,8 @@ impl NodeTable {
         join_all(queries).await;
     }
 
-    /// Returns whether the keys in a reply to `FindBound` may be secrets. An older sidecar reports a key from a header or
-    /// a query like any other.
+    /// Returns whether the keys in a reply to `FindBound` may be secrets. A sidecar of release 0.1.4 reports a key from a
+    /// header or a query like any other.
     pub fn may_reveal_secrets(&self, node: &NodeKey, outcome: &RegionOutcome) -> bool {
         !outcome.hides_secret_keys && self.nodes.get(node).is_none_or(|entry| entry.is_sidecar(node))
     }

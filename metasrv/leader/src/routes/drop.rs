@@ -42,7 +42,7 @@ impl Routes {
     /// storage rejects the last writers before this function returns.
     ///
     /// # Errors
-    /// [`RelocateError::Moved`] if a node no longer leads its region under the given epoch. Nothing is
+    /// [`RelocateError::Moved`] if a node no longer owns its region under the given epoch. Nothing is
     /// written in that case.
     pub async fn drop_regions(
         &self,

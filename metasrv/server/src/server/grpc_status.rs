@@ -37,7 +37,6 @@ pub fn current_other_leader(shared: &ReplicaState) -> Option<KnownLeader> {
     shared.other_leader().filter(|_| !is_stale)
 }
 
-// Released clients recognize this status by the words "does not lead".
 fn not_leader(shared: &ReplicaState) -> Status {
     let known = current_other_leader(shared);
     let mut status = not_leader_status(match &known {
@@ -96,8 +95,7 @@ pub fn count_and_respond<T>(
 pub fn from_control_error(error: ControlError) -> Status {
     let words = error.to_string();
     match error {
-        // The not-leader marker makes a client find the leader and retry. Released clients match on the text
-        // instead.
+        // The not-leader marker makes a client find the leader and retry.
         ControlError::NotLeading => not_leader_status(words),
         ControlError::Ended => Status::aborted(words),
         ControlError::Busy | ControlError::Store(_) => Status::unavailable(words),

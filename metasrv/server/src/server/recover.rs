@@ -365,7 +365,7 @@ fn only_installation(offers: &[Offer]) -> Result<u64, Status> {
         (Some(installation), 1) => Ok(*installation),
         (None, _) => Err(Status::failed_precondition(
             "no datanode has offered its storage to this replica. Start a datanode of each storage, with this replica in \
-             its list of addresses. A datanode of an earlier release must be upgraded first",
+             its list of addresses",
         )),
         (Some(_), _) => {
             let each =

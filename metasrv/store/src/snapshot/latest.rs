@@ -1,7 +1,7 @@
 //! Records when the latest snapshot, and the latest backup of each storage, finished.
 //!
 //! Only `metactl doctor` reads these records, so their writes need no fence. Their keys are outside `PREFIX/v1/`,
-//! where older versions would report them as unknown, and a restore would bring back outdated ones.
+//! so that a restore brings back no outdated one.
 
 use std::cmp::Reverse;
 

@@ -108,7 +108,8 @@ impl KeeperAndLeader {
     }
 
     pub(super) fn send(&mut self, handshake: bool) {
-        let request = self.keeper.report(handshake, self.states_digests);
+        // A handshake lists all regions.
+        let request = self.keeper.report(handshake || !self.states_digests);
         self.requests.push_back(request);
     }
 

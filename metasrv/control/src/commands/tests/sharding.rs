@@ -534,7 +534,7 @@ async fn queries_for_hot_keys_are_shared_and_limited() {
     assert_eq!((count_keys().await, stream.len()), (0, 1), "no query follows an unanswered one");
 }
 
-/// An older sidecar reports a key from a header like any other, as a hot key and as a split key.
+/// A sidecar of release 0.1.4 reports a key from a header like any other, as a hot key and as a split key.
 #[tokio::test(start_paused = true)]
 async fn no_key_is_taken_from_a_sidecar_that_does_not_hide_secrets() {
     for (is_sidecar, hides_secret_keys) in [(true, false), (true, true), (false, false)] {

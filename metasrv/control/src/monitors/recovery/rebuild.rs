@@ -88,8 +88,7 @@ pub async fn recover(
     let earlier = stored.and_then(|stored| stored.value.rebuild);
     if contents.is_empty() && earlier.is_none() {
         return Err(ControlError::Refused(
-            "no connected datanode can list its storage and its catalog. Start a datanode of each storage. A datanode of \
-             an earlier release must be upgraded first"
+            "no connected datanode can list its storage and its catalog. Start a datanode of each storage"
                 .to_owned(),
         ));
     }
