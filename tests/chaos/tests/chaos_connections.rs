@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use metasrv_chaos::world::network::Network;
 use metasrv_tests::etcd::Etcd;
-use metasrv_tests::http::get;
+use metasrv_tests::http::{Client, get};
 use metasrv_tests::metactl::{self, Run};
 use metasrv_tests::place::Place;
 use metasrv_tests::replica::Replica;
@@ -12,6 +12,7 @@ use metasrv_tests::sidecar::{Apps, Sidecar};
 use metasrv_tests::wait::{eventually, within};
 use metasrv_tests::websocket::WebSocket;
 use tempfile::TempDir;
+use tokio::net::TcpStream;
 use tokio::sync::{Mutex, MutexGuard};
 
 const LONG: Duration = Duration::from_secs(40);
@@ -179,9 +180,12 @@ async fn dead_connections_of_peers_and_clients_end_and_quiet_ones_stay() {
 
     site.network.lose_connections(&place, 1, true).unwrap();
     let mut quiet = join(&owner, "b").await;
-    let ends = async { tokio::join!(idle.receive(), busy.exchange("hello"), get(&other.addr, "/keys/a")) };
+    // `get` would give up after 10 s, which is also the silence that ends a connection to a peer.
+    let (client, socket) = (Client::new(&other.addr), TcpStream::connect(&other.addr).await.unwrap());
+    let request = client.send_on(socket, "GET", "/keys/a", String::new());
+    let ends = async { tokio::join!(idle.receive(), busy.exchange("hello"), request) };
     let (idle, busy, request) = within(LONG, "the other sidecar notices", ends).await;
-    assert_eq!((idle, busy, request.unwrap().status), (None, None, 504));
+    assert_eq!((idle, busy, request.unwrap().status().as_u16()), (None, None, 504));
     assert_eq!(get(&other.addr, "/keys/a").await.unwrap().status, 200);
 
     let mut relayed = join(&other, "b").await;
