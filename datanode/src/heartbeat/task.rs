@@ -66,8 +66,7 @@ pub struct HeartbeatTaskOptions {
     pub interval: Duration,
     /// Maximum interval between two reports of one region's statistics. The default is 600 s.
     ///
-    /// In between, heartbeats carry only the totals and the statistics that changed significantly. A metasrv
-    /// leader that does not support region digests receives all statistics in each heartbeat.
+    /// In between, heartbeats carry only the totals and the statistics that changed significantly.
     pub full_report_interval: Duration,
     /// The storage engine that hosts the regions.
     pub region_server: Arc<dyn RegionServer>,

@@ -1,6 +1,6 @@
 //! [`RegionAliveKeeper`]: tracks the leases of all open regions. A grant extends a deadline, and an expired deadline makes a region read-only.
 //!
-//! One task and one timer serve any number of regions. A metasrv leader that supports digests renews all
+//! One task and one timer serve any number of regions. The metasrv leader renews all
 //! regions by moving one common deadline (`common_lease.rs`), which the timer waits for. A region that was
 //! renewed individually has one entry in a heap of deadlines. Renewals do not touch the heap: when the entry
 //! is due, it is reinserted with the region's current deadline.

@@ -43,8 +43,7 @@ impl RegionAliveKeeper {
     /// Returns whether the followers that this process was given at its start are warm or have failed. Use it
     /// for a readiness probe. Once `true`, the result never changes.
     ///
-    /// The result is also `true` if the region server does not offer [`Following`](crate::Following), or the
-    /// metasrv leader does not support followers.
+    /// The result is also `true` if the region server does not offer [`Following`](crate::Following).
     pub fn is_warmed_up(&self) -> bool {
         self.followers.as_ref().is_none_or(FollowerTable::is_warmed_up)
     }
