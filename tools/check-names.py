@@ -16,7 +16,7 @@ TOP = Path(__file__).resolve().parent.parent
 SECTIONED = {"console-api.md", "datanode-flags.md", "metactl-commands.md", "metactl-json.md", "metasrv-commands.md"}
 CODE = re.compile(r"`([^`]+)`")
 # A flag's placeholder, and a positional argument, are no names.
-PLACEHOLDER = re.compile(r" ?[<\[][A-Z].*")
+PLACEHOLDER = re.compile(r" ?[<\[][A-Z].*| <.*")
 
 
 def names(tree: Path) -> set[tuple[str, str]]:

@@ -47,7 +47,7 @@ for _ in $(seq 60); do
     sleep 0.5
 done
 metactl keyspace create accounts --hash --wait
-metactl fencing show -o json | grep '"state": "on"'
+metactl fencing show -o json | grep '"kind": "fences"'
 
 ask() { curl --silent --show-error --fail --noproxy '*' --max-time 30 "$@"; }
 first=$(compose port accounts-1 7000)

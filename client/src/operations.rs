@@ -32,7 +32,7 @@ use crate::trace::TracedChannel;
 /// | call | result | reason |
 /// | --- | --- | --- |
 /// | reads and dry runs | retried | no effect |
-/// | cordon, announce a restart, confirm a restore, set failover, fencing, followers or maintenance | retried | idempotent |
+/// | cordon, announce a restart, confirm a restore, release a storage, set failover, followers or maintenance | retried | idempotent |
 /// | migrate, drain, rebalance, accept a loss | [`ClientError::Unknown`] | a retry could run the operation twice |
 /// | drop, decommission, cancel | [`ClientError::Unknown`] | a retry would find nothing, and report a success as an error |
 #[derive(Clone)]
@@ -136,10 +136,11 @@ impl OperationsClient {
         self.call_leader("change the failover settings", Idempotency::Idempotent, call).await
     }
 
-    /// Reads or sets the fencing mode, in which datanodes keep writing while metasrv is unavailable.
+    /// Tells which storages fence and which use leases, or returns one to leases.
     pub async fn fencing(&self, request: FencingRequest) -> Result<FencingResponse, ClientError> {
         let call = async |mut stub: Stub<TracedChannel>| stub.fencing(request.clone()).await;
-        let action = if request.on.is_some() { "set the fencing mode" } else { "read the fencing mode" };
+        let action =
+            if request.release_storage.is_empty() { "list the storages" } else { "release the storage" };
         self.call_leader(action, Idempotency::Idempotent, call).await
     }
 

@@ -332,7 +332,7 @@ pub trait RegionServer: Send + Sync + 'static {
     /// Returns whether regions may stay writable after their leases expire, until the storage rejects a
     /// write.
     ///
-    /// This takes effect once an operator runs `metactl fencing on`. An outage of metasrv then stops no
+    /// This takes effect once all datanodes of the storage return `true`. An outage of metasrv then stops no
     /// writes, and a failover does not wait for leases to expire. Return `true` only if all of these hold:
     ///
     /// - The [`storage`](RegionServer::storage) fences.

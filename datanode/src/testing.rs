@@ -256,12 +256,6 @@ impl TestMetasrv {
         self.shared.with(|leader| leader.link(NodeId(node)).replies_to_lose = count);
     }
 
-    /// Enables fencing, like `metactl fencing on`. Datanodes whose storage fences then keep writing until the
-    /// storage refuses them.
-    pub fn enable_fencing(&self) {
-        self.shared.with(|leader| leader.fencing = true);
-    }
-
     /// Adopts a storage that lacks served writes, like `metactl recover`, and waits until all regions are writable.
     /// Unlike that command, it keeps the ranges of the regions.
     ///

@@ -38,8 +38,6 @@ x-metasrv-environment: &metasrv-environment
   METASRV_CONFIG: /etc/metasrv/metasrv.toml
   # Only this machine and the other containers reach the ports.
   METASRV_ALLOW_PLAINTEXT: "true"
-  # The reference datanodes' storage rejects stale writers, so fencing mode is safe. This applies only to a new installation.
-  METASRV_INITIAL_FENCING: "on"
   METASRV_ETCD_ENDPOINTS: http://etcd-1:2379
   METACTL_METASRV: metasrv-1:3002,metasrv-2:3002,metasrv-3:3002
 

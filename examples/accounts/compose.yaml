@@ -51,7 +51,6 @@ services:
     command: ["serve"]
     environment:
       METASRV_ETCD_ENDPOINTS: http://etcd:2379
-      METASRV_INITIAL_FENCING: "on"
       METASRV_GRPC_ADDR: "[::]:3002"
       # The port is not published, so only this machine and the other containers reach it.
       METASRV_ALLOW_PLAINTEXT: "true"

@@ -8,7 +8,6 @@ use metasrv_core_proof::guard::Rule;
 use crate::copies::{self, Copies};
 use crate::dropped::{self, DroppedKeyspaces};
 use crate::election::{self, Elections};
-use crate::exemptions::{self, Exemptions};
 use crate::fencing::{self, Fencing, Reads};
 use crate::followers::{self, Followers};
 use crate::long_leases::{self, LongLeases};
@@ -22,6 +21,7 @@ use crate::search::{Effort, Outcome, search};
 use crate::serials::{self, Serials};
 use crate::sets::{self, Sets};
 use crate::slip::Slip;
+use crate::storage_kinds::{self, StorageKinds};
 
 /// Maximum number of states, including duplicates, that the search for a mutation generates.
 const BUDGET: usize = 20_000_000;
@@ -60,8 +60,8 @@ pub enum Within {
     Serials(serials::Bounds),
     /// Copies of a storage.
     Copies(copies::Bounds),
-    /// Exemptions from fencing mode.
-    Exemptions(exemptions::Bounds),
+    /// The kinds of a storage.
+    StorageKinds(storage_kinds::Bounds),
     /// Leadership under overload.
     Overload(overload::Bounds),
     /// Leases that change their length.
@@ -143,7 +143,7 @@ pub const MIGRATES: Scope = Scope {
     within: Within::Migration(migration::Bounds { terms: 1, migrations: 1, fences: false }),
 };
 
-/// As `migrates`, but in fencing mode: the storage rejects old writers.
+/// As `migrates`, but on a storage that fences: the storage rejects old writers.
 pub const HANDED: Scope = Scope {
     name: "handed",
     most: None,
@@ -225,8 +225,8 @@ pub const COPIED: Scope =
     Scope { name: "copied", most: None, within: Within::Copies(copies::Bounds { writes: 2, epochs: 5 }) };
 
 /// Datanodes that do and do not fence share a storage, under leaders of this and of an older version.
-pub const EXEMPTED: Scope =
-    Scope { name: "exempted", most: None, within: Within::Exemptions(exemptions::Bounds { epochs: 4 }) };
+pub const KINDS: Scope =
+    Scope { name: "kinds", most: None, within: Within::StorageKinds(storage_kinds::Bounds { epochs: 3 }) };
 
 /// Some replicas are starved, or the fleet is too large for all of them.
 pub const OVERLOADED: Scope =
@@ -280,7 +280,7 @@ pub const SCOPES: [Scope; 36] = [
     REPLICATED,
     REWOUND,
     COPIED,
-    EXEMPTED,
+    KINDS,
     OVERLOADED,
     LENGTHENED,
     ROLLED_BACK,
@@ -368,9 +368,11 @@ impl Mutation {
                 | Rule::DropIsRecordedFirst
                 | Rule::DropOutlivesLeader
                 | Rule::HoldOutlivesLeader => RECREATED,
-                Rule::UsedStorageIsNotExempted | Rule::ExemptionEndsIfAllFence | Rule::ExemptionBarsOlder => {
-                    EXEMPTED
-                }
+                Rule::StorageFencesIfAllDo
+                | Rule::LeasesNeedProof
+                | Rule::LostWritersCount
+                | Rule::RestoreAssumesFencing
+                | Rule::KindsBarOlderLeaders => KINDS,
                 // The remaining rules of `Rule::MODEL` concern region sets. Rules outside that list are not searched.
                 _ => SETS,
             },
@@ -479,7 +481,7 @@ fn scope_of_slip(slip: Slip) -> Scope {
         | Slip::MoveForgetsServed
         | Slip::CopyKeepsId
         | Slip::CatchUpAddsOne => COPIED,
-        Slip::ExemptionIsIgnored | Slip::ExemptionIsNotStored | Slip::EndingExemptionAdmits => EXEMPTED,
+        Slip::KindIsNotStored | Slip::ChangingStorageAdmits | Slip::ChangingStorageAllows => KINDS,
         Slip::WaitsForSetting | Slip::ResignationLowersRecord | Slip::GrantsAfterOlderRestore => LENGTHENED,
         Slip::HoldRenewsLapsedLease | Slip::HoldIsNotInherited => ROLLED_BACK,
     }
@@ -502,7 +504,7 @@ fn search_in(scope: Scope, without: Option<Rule>, slip: Option<Slip>, effort: Ef
         Within::Followers(bounds) => search(Followers { bounds, slip }, without, effort),
         Within::Serials(bounds) => search(Serials { bounds, slip }, without, effort),
         Within::Copies(bounds) => search(Copies { bounds, slip }, without, effort),
-        Within::Exemptions(bounds) => search(Exemptions { bounds, slip }, without, effort),
+        Within::StorageKinds(bounds) => search(StorageKinds { bounds, slip }, without, effort),
         Within::Overload(bounds) => search(Overloads { bounds, slip }, without, effort),
         Within::Dropped(bounds) => search(DroppedKeyspaces { bounds, slip }, without, effort),
         Within::LongLeases(bounds) => search(LongLeases { bounds, slip }, without, effort),

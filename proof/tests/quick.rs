@@ -28,8 +28,8 @@ mod sampled {
 
     use metasrv_core_proof::guard::Rule;
     use metasrv_proof::mutation::{
-        COMPARED, COPIED, EXEMPTED, HANDED, LEASED, Mutation, OVERLOADED, RECREATED, REPLICATED, SETTLED,
-        STOPS, TAILED, exhaust,
+        COMPARED, COPIED, HANDED, KINDS, LEASED, Mutation, OVERLOADED, RECREATED, REPLICATED, SETTLED, STOPS,
+        TAILED, exhaust,
     };
     use metasrv_proof::ranges::{self, Ranges};
     use metasrv_proof::region::{Bounds, Happens, Region};
@@ -128,15 +128,14 @@ mod sampled {
         }
     }
 
-    /// Goal: a storage that does not fence is safe in fencing mode, and needs each of its rules for that.
+    /// Goal: a storage that does not fence is safe on a storage that fences, and needs each of its rules for that.
     #[test]
-    fn each_rule_of_exemptions_is_needed() {
+    fn each_rule_of_storage_kinds_is_needed() {
         let _alone = alone();
-        let outcome = exhaust(EXEMPTED, 2);
+        let outcome = exhaust(KINDS, 2);
         assert_eq!((outcome.broken, outcome.unseen), (None, Vec::new()));
-        for mutation in Mutation::all().filter(|mutation| mutation.scope() == EXEMPTED) {
-            let invariant = mutation.search().broken.map(|broken| broken.invariant);
-            assert_eq!(invariant, Some("NoStaleWrite"), "{}", mutation.name());
+        for mutation in Mutation::all().filter(|mutation| mutation.scope() == KINDS) {
+            assert!(mutation.search().broken.is_some(), "{}", mutation.name());
         }
     }
 

@@ -64,7 +64,7 @@ pub struct Common {
     pub interval: Duration,
     /// The storage that holds all regions.
     pub storage: Storage,
-    /// Whether the run uses fencing mode, in which the storage must reject older writers.
+    /// Whether the storage fences, so that the storage must reject older writers.
     pub fencing: bool,
     /// Whether the storage offers `Following`.
     pub follows: bool,
@@ -300,7 +300,7 @@ impl Regions {
             let hangs = self.storage.hangs(self.node);
             self.storage.reach(self.node).await;
             // A write that hung reaches the storage late. If its lease has expired meanwhile, it is sent only
-            // in fencing mode.
+            // on a storage that fences.
             for guard in guards.into_iter().filter(|guard| !hangs || self.fencing || guard.check().is_ok()) {
                 self.storage.write(guard.region().0, guard.epoch().0, self.process, self.fencing);
             }

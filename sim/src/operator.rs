@@ -11,9 +11,9 @@ use std::time::Duration;
 use metasrv_client::{ClientError, MetaClient, MetaClientConfig, RouteCache, RouteChange};
 use metasrv_proto::admin::{
     AnnounceRestartRequest, CancelProcedureRequest, ConfigureKeyspaceRequest, CordonNodeRequest,
-    CreateKeyspaceRequest, CreateRegionsRequest, DrainNodeRequest, DropRegionRequest, FencingRequest,
-    KeyspaceSettings, MergeRequest, MigrateRegionRequest, RebalanceRequest, RetryRegionsRequest,
-    SetFollowersRequest, SplitRequest,
+    CreateKeyspaceRequest, CreateRegionsRequest, DrainNodeRequest, DropRegionRequest, KeyspaceSettings,
+    MergeRequest, MigrateRegionRequest, RebalanceRequest, RetryRegionsRequest, SetFollowersRequest,
+    SplitRequest,
 };
 use metasrv_proto::key::place;
 use metasrv_proto::meta::Role;
@@ -192,8 +192,6 @@ pub struct Operator {
     pub nodes: u64,
     /// Number of regions to create outside the keyspace at the start.
     pub regions: u32,
-    /// Whether to turn fencing mode on.
-    pub fencing: bool,
     /// Whether the keyspace is divided by hash instead of by key range.
     pub hashed: bool,
     /// The number of followers that regions begin with. With 0, the operator never sets any.
@@ -256,8 +254,7 @@ impl Operator {
         watching.abort();
     }
 
-    /// Waits for all datanodes, creates the first regions and the keyspace, and turns fencing mode on if the
-    /// run uses it.
+    /// Waits for all datanodes, and creates the first regions and the keyspace.
     async fn prepare(&self, client: &MetaClient) {
         loop {
             let nodes = client.admin().list_nodes().await.map_or(0, |list| list.nodes.len());
@@ -277,9 +274,6 @@ impl Operator {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
         self.create_keyspace(client).await;
-        if self.fencing {
-            self.rely_on_storages(client).await;
-        }
     }
 
     /// Creates the keyspace with two regions, so that a merge is possible from the start.
@@ -301,17 +295,6 @@ impl Operator {
             if is_there().await {
                 return;
             }
-        }
-    }
-
-    async fn rely_on_storages(&self, client: &MetaClient) {
-        let on = FencingRequest { on: Some(true), reason: "op-0".to_owned() };
-        loop {
-            match client.operations().fencing(on.clone()).await {
-                Ok(answer) if answer.state == "on" => return,
-                answer => self.trace.say("op", &format!("fencing is not on yet: {answer:?}")),
-            }
-            tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
 

@@ -19,7 +19,7 @@ pub enum Plant {
     RevisionIgnored,
     /// The model etcd expires leases long before their TTL.
     LeaseEndsEarly,
-    /// The storage accepts writes with an old epoch although fencing mode is on.
+    /// The storage accepts writes with an old epoch although it claims to fence.
     OlderAccepted,
     /// A datanode repeats a take-over that was already complete.
     TakesOverAgain,
@@ -50,7 +50,7 @@ impl Plant {
         Plant::WarmWhileLoading,
     ];
 
-    /// Returns whether the mistake shows only in fencing mode.
+    /// Returns whether the mistake shows only on a storage that fences.
     pub fn needs_fencing(self) -> bool {
         matches!(self, Plant::OlderAccepted | Plant::FollowReadsNothing)
     }

@@ -51,7 +51,6 @@ pub fn config(host: &str, timing: Timing) -> Config {
         renewal_lane: true,
         etcd_compaction: false,
         adaptive_lease: true,
-        initial_fencing: false,
         installation: None,
         unnamed_storage: Some("unnamed".to_owned()),
         console: Default::default(),

@@ -48,13 +48,11 @@ pub struct Settings {
     pub pause_ms: u64,
     /// The longest pause between two operations, in milliseconds.
     pub idle_ms: u64,
-    /// Whether the run uses fencing mode, in which datanodes write until the storage rejects them, even after
+    /// Whether the storage fences, so that datanodes write until the storage rejects them, even after
     /// their leases expire.
     pub fencing: bool,
-    /// Whether the storage rejects writes under old epochs. Always true in fencing mode.
+    /// Whether the storage rejects writes under old epochs. Always true on a storage that fences.
     pub refuses: bool,
-    /// Whether the installation starts in fencing mode although the storage does not fence, and so is exempt.
-    pub is_exempt: bool,
     /// Whether the storage can list its regions. If it can, some take-overs keep failing on it.
     pub lists: bool,
     /// Whether the keyspace is divided by hash instead of by key range.
@@ -83,7 +81,7 @@ impl Settings {
             lost_per_mille: if random.random_bool(0.2) { 5 } else { 0 },
             blocks_udp: false,
         };
-        // Disabled rules and most planted bugs break the lease protocol, which fencing mode would mask.
+        // Disabled rules and most planted bugs break the lease protocol, which fencing would mask.
         let fencing = match plant {
             Some(plant) => plant.needs_fencing(),
             None => random.random_bool(0.25) && mutation.is_none(),
@@ -100,7 +98,6 @@ impl Settings {
             plant,
             fencing,
             refuses: fencing || random.random_bool(0.5),
-            is_exempt: false,
             lists: false,
             followers: 0,
             hashed: random.random_bool(0.3),
@@ -111,11 +108,7 @@ impl Settings {
         // Followers serve reads only on a storage that fences. A stale read would then reveal this bug before
         // I23 could.
         settings.refuses &= plant != Some(Plant::WarmWhileLoading);
-        let tests_exemption = mutation == Some(Mutation::Without(Rule::ExemptStorageWaits));
-        settings.refuses &= !tests_exemption;
-        // No further random number is drawn, so that the other seeds keep their runs.
-        let is_chosen = mutation.is_none() && settings.regions.is_multiple_of(2);
-        settings.is_exempt = !settings.refuses && (is_chosen || tests_exemption);
+        settings.refuses &= mutation != Some(Mutation::Without(Rule::LeasedStorageWaits));
         settings
     }
 }

@@ -4,7 +4,7 @@
 //! writes only from the process that has claimed its highest epoch. In some runs the storage accepts every
 //! write, so that leases alone must keep the writers apart.
 //!
-//! The storage also collects evidence for the invariants. Without fencing mode, `Storage::write` checks a
+//! The storage also collects evidence for the invariants. On a storage that uses leases, `Storage::write` checks a
 //! write against I2 before it applies the fence, because the protocol must keep writers apart without the
 //! storage's help.
 
@@ -61,7 +61,7 @@ struct Shelf {
     process: u64,
     /// Whether `process` raised the epoch to fence the source of a take-over, without opening the region.
     is_raised: bool,
-    /// The epoch and process of the latest write that was attempted under a valid lease. In fencing mode,
+    /// The epoch and process of the latest write that was attempted under a valid lease. On a storage that fences,
     /// those of the latest accepted write.
     offered: (u64, u64),
 }
@@ -213,7 +213,7 @@ impl Storage {
     /// Checks a write to a region outside the keyspace against I2, and returns whether the storage accepts
     /// it.
     ///
-    /// `alone` is true in fencing mode, where the storage alone keeps writers apart. A replaced writer may
+    /// `alone` is true on a storage that fences, where the storage alone keeps writers apart. A replaced writer may
     /// then attempt a write, so only accepted writes are checked.
     pub fn write(&self, region: u64, epoch: u64, process: u64, alone: bool) -> bool {
         self.with(|state| {

@@ -419,7 +419,6 @@ impl World {
                 let config = Config {
                     sharding_round: ROUND,
                     follower_replace_after: Some(REPLACE_AFTER),
-                    initial_fencing: self.settings.is_exempt,
                     ..replica::config(name, self.settings.timing)
                 };
                 let main = replica::run(network, clock, config, faults, told, trace);
@@ -455,7 +454,6 @@ impl World {
                     peers: self.peers(),
                     nodes: self.settings.nodes,
                     regions: self.settings.regions,
-                    fencing: self.settings.fencing,
                     hashed: self.settings.hashed,
                     followers: self.settings.followers,
                     storage: self.storage.clone(),

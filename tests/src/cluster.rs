@@ -108,6 +108,12 @@ impl Builder {
         self
     }
 
+    /// Datanodes whose storage uses leases.
+    pub fn on_leases(mut self) -> Builder {
+        self.datanode_arguments.push("--keep-to-leases".to_owned());
+        self
+    }
+
     /// Datanodes that write on when the right to has ended.
     pub fn faulty_datanodes(mut self) -> Builder {
         self.datanode_arguments.push("--write-without-right".to_owned());

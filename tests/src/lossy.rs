@@ -47,19 +47,16 @@ pub struct LossyNode {
 }
 
 impl LossyNode {
-    /// Starts one behind a clear link. If `fences`, it names a storage that fencing mode admits.
+    /// Starts one behind a clear link. If `fences`, its storage fences, although it still notices a missed lease.
     pub fn start(peers: &[String], id: u64, fences: bool) -> LossyNode {
         let (link, seen) = watch::channel(Link::Clear);
         let regions = Arc::new(Regions { fences, ..Regions::default() });
         let mut config = MetaClientConfig::new(peers, Role::Datanode, id);
         config.dialer = Dialer::over(Arc::new(Relay(seen)));
         let client = MetaClient::try_new(config).expect("addresses of replicas");
-        let task = HeartbeatTask::try_new(HeartbeatTaskOptions::new(
-            client,
-            crate::advertised::open_addr(),
-            regions.clone(),
-        ))
-        .expect("valid options");
+        let mut options = HeartbeatTaskOptions::new(client, crate::advertised::open_addr(), regions.clone());
+        options.declares_fencing = Some(fences);
+        let task = HeartbeatTask::try_new(options).expect("valid options");
         task.start();
         LossyNode { link, task, regions }
     }

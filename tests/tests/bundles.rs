@@ -102,7 +102,6 @@ async fn init_writes_private_bundles_and_never_overwrites_them() {
     }
     user.assert_names("clients/admin", "client", None, "operator/admin");
     assert!(user.read("hosts/db1/etcd.env").contains("ETCD_AUTO_COMPACTION_MODE=periodic"));
-    assert!(user.read("hosts/db1/metasrv.toml").contains("initial-fencing = \"on\""));
     let script = ["-c", ". cluster/hosts/db1/datanode.env; printf %s \"$AWS_SECRET_ACCESS_KEY\""];
     let sourced = std::process::Command::new("sh").args(script).current_dir(user.0.path()).output().unwrap();
     assert_eq!(sourced.stdout, b"it's $ecret");

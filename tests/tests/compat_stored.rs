@@ -304,7 +304,7 @@ async fn reshape_keyspaces(release: &str, today: Today) {
     today.settled().await;
     let mut user = user_of(&today);
     let fencing = user.metactl("fencing show").await;
-    assert_eq!(fencing["state"], "on", "{fencing}");
+    assert_eq!(fencing["fencing_storages"], 1, "{fencing}");
     let keyspaces = today.rows("keyspace list").await;
     assert_eq!(keyspaces.len(), 2, "{keyspaces:?}");
     let users = keyspaces.iter().find(|keyspace| keyspace["name"] == "users").unwrap();
@@ -487,7 +487,10 @@ async fn an_exemption_and_a_quarantine_are_kept(release: &str) {
     let today = Today::start(&["--etcd-endpoints", &etcd.endpoints().join(",")], directory);
     today.leads().await;
     let fencing = today.say("fencing show").await.json();
-    assert!(fencing["exempt_storages"][0].as_str().is_some_and(|id| id.contains(KEYSPACE)), "{fencing}");
+    assert!(
+        fencing["storages"][0]["id"] == KEYSPACE && fencing["storages"][0]["kind"] == "leases",
+        "{fencing}"
+    );
     assert_eq!(today.say("fsck").await.code, 0);
     assert_eq!(today.say("region retry 2").await.json()[0]["was_quarantined"], true);
     let mut apps = Apps::new(today.directory.path(), &format!("--metasrv {} --work", today.replica.addr()));
@@ -587,7 +590,8 @@ fn means_the_same(path: &Path) {
     let text = std::fs::read_to_string(path).unwrap();
     let settings: Vec<(&str, &str)> = text.lines().filter_map(|line| line.split_once(" = ")).collect();
     assert!(settings.len() > 10);
-    for (name, value) in settings {
+    // The key `initial-fencing` is accepted, but is no setting.
+    for (name, value) in settings.into_iter().filter(|(name, _)| *name != "initial-fencing") {
         let found = shown.iter().find(|setting| setting["name"] == name);
         assert_eq!(found.unwrap()["value"], value.trim_matches('"'), "{name}");
     }

@@ -62,7 +62,7 @@ async fn the_page_outlasts_the_leader_its_own_replica_and_etcd() {
         histories.push(browser.shows("#events", &["12 regions created", "joined", "leads"]).await);
     }
     assert!(histories.iter().all(|history| *history == histories[0]), "{histories:#?}");
-    browser.shows("#summary", &["Fencing mode", "off", " ago", "now"]).await;
+    browser.shows("#summary", &["Fencing", "storages", " ago", "now"]).await;
     browser.shows("#target", &["export METACTL_METASRV=", &cluster.addrs()[0]]).await;
     browser.check_layout("healthy").await;
 

@@ -77,12 +77,12 @@ async fn regions_are_opened_leased_and_written_to() {
     }
 }
 
-/// Goal: without metasrv a datanode stops writing when its lease ends, and not before; with metasrv back it writes
+/// Goal: without metasrv a datanode on leases stops writing when its lease ends, and not before; with metasrv back it writes
 /// again without help. Method: the only replica is killed for 2 s, under a region lease of 2 s and of 120 s.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_metasrv_regions_turn_read_only_and_recover_by_themselves() {
     let outage = async |lease, refusal: Option<Code>| {
-        let mut cluster = start(Cluster::builder().timing("2s", lease, "200ms"), 1).await;
+        let mut cluster = start(Cluster::builder().on_leases().timing("2s", lease, "200ms"), 1).await;
         let region = cluster.create_regions(1, None).await[0].region_id;
         let addr = cluster.datanode(1).addr();
         let before = put_eventually(&addr, region, "key", "1").await;

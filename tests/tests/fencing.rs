@@ -1,17 +1,16 @@
-//! Writes go on without metasrv, where storages refuse older writers; and they end with their leases again once that is switched off.
+//! Writes go on without metasrv, where storages refuse older writers. No setting is needed.
 
 use std::time::Duration;
 
 use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId};
 use metasrv_proto::admin::key_value_client::KeyValueClient;
-use metasrv_proto::admin::{FencingRequest, GetRequest, NodeLeaseRecord, PutRequest};
+use metasrv_proto::admin::{GetRequest, NodeLeaseRecord, PutRequest};
 use metasrv_store::schema::keys::Keys;
 use metasrv_store::schema::record::{decode, decode_route};
 use metasrv_store::store::Store as _;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::fleet::Fleet;
 use metasrv_tests::metactl;
-use metasrv_tests::node::{HeartbeatStream, Identity};
 use metasrv_tests::replica::channel;
 use metasrv_tests::wait::{eventually, now};
 use rustix::process::Signal;
@@ -28,18 +27,6 @@ async fn cluster(datanodes: u64, leader_lease: &str) -> Cluster {
         Cluster::builder().replicas(1).datanodes(nodes).timing(leader_lease, "2s", "200ms").start().await;
     cluster.connected(&Vec::from_iter(1..=datanodes)).await;
     cluster
-}
-
-/// Switches it, and waits until that is so.
-async fn switch(cluster: &Cluster, on: bool) {
-    let wanted = if on { "on" } else { "off" };
-    let request = FencingRequest { on: Some(on), reason: "a test".to_owned() };
-    cluster.operations().await.fencing(request).await.unwrap();
-    eventually(LONG, "it is switched", async || {
-        let said = cluster.operations().await.fencing(FencingRequest::default()).await.unwrap().into_inner();
-        if said.state == wanted { Ok(()) } else { Err(format!("{said:?}")) }
-    })
-    .await;
 }
 
 /// Waits until every datanode writes past its leases.
@@ -65,15 +52,14 @@ async fn put_eventually(addr: &str, region: u64, value: &str) {
     eventually(LONG, "a put is accepted", async || put(addr, region, value).await).await;
 }
 
-/// Goal: an outage of the control plane stops no writer and no reader, and moves nothing; switched off, leases protect again. Method: the only replica
-/// is killed for longer than any lease, with fencing on and off.
+/// Goal: an outage of the control plane stops no writer and no reader, and moves nothing. Method: the only replica is killed for
+/// longer than any lease.
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_go_on_without_metasrv() {
     let mut cluster = cluster(1, "2s").await;
     let region = cluster.create_regions(1, None).await[0].region_id;
     let addr = cluster.datanode(1).addr();
     put_eventually(&addr, region, "before").await;
-    switch(&cluster, true).await;
     all_have_heard(&cluster).await;
     cluster.replicas[0].kill();
     let killed = now();
@@ -89,13 +75,6 @@ async fn writes_go_on_without_metasrv() {
     assert!(said.contains(&format!("older writers: {region}\n")), "{said}");
     cluster.start_replica(0);
     cluster.all_writable(1, LONG).await;
-    switch(&cluster, false).await;
-    cluster.replicas[0].kill();
-    eventually(LONG, "a put is refused", async || match put(&addr, region, "late").await {
-        Err(status) if status.code() == Code::FailedPrecondition => Ok(()),
-        other => Err(format!("{other:?}")),
-    })
-    .await;
 }
 
 /// Goal: a writer that was replaced without noticing acknowledges no write and serves no stale read. Method: pause the writer until
@@ -106,7 +85,6 @@ async fn who_was_replaced_is_refused_by_the_storage() {
     let region = cluster.create_regions(1, Some(1)).await[0].region_id;
     let (first, second) = (cluster.datanode(1).addr(), cluster.datanode(2).addr());
     put_eventually(&first, region, "old").await;
-    switch(&cluster, true).await;
     all_have_heard(&cluster).await;
     cluster.datanode(1).process().signal(Signal::STOP);
     put_eventually(&second, region, "new").await;
@@ -129,7 +107,6 @@ async fn a_source_writes_until_the_new_route_is_stored() {
     let region = cluster.create_regions(1, Some(1)).await[0].region_id;
     let (source, target) = (cluster.datanode(1).addr(), cluster.datanode(2).addr());
     put_eventually(&source, region, "0").await;
-    switch(&cluster, true).await;
     all_have_heard(&cluster).await;
     let store = metasrv_tests::space::store(cluster.etcd.as_ref().unwrap());
     cluster.replicas[0].suffer("hold-writes", Duration::from_millis(300)).await;
@@ -160,7 +137,6 @@ async fn the_storage_refuses_the_writer_of_a_dropped_region() {
     let region = cluster.create_regions(1, Some(1)).await[0].region_id;
     let addr = cluster.datanode(1).addr();
     put_eventually(&addr, region, "before").await;
-    switch(&cluster, true).await;
     all_have_heard(&cluster).await;
     cluster.datanode(1).process().signal(Signal::STOP);
     metactl::on(&cluster, &format!("region drop {region} --yes -o json")).await.json();
@@ -190,7 +166,6 @@ async fn a_closed_port_ends_the_waiting() {
     cluster.connected(&[1, 2]).await;
     let region = cluster.create_regions(1, Some(1)).await[0].region_id;
     put_eventually(&cluster.datanode(1).addr(), region, "old").await;
-    switch(&cluster, true).await;
     port_is_known(&cluster).await;
     cluster.datanode(1).process().signal(Signal::KILL);
     put_eventually(&cluster.datanode(2).addr(), region, "new").await;
@@ -205,7 +180,6 @@ async fn a_closed_port_ends_the_waiting_also_for_the_next_leader() {
     cluster.connected(&[1, 2]).await;
     let region = cluster.create_regions(1, Some(1)).await[0].region_id;
     put_eventually(&cluster.datanode(1).addr(), region, "old").await;
-    switch(&cluster, true).await;
     port_is_known(&cluster).await;
     let leader = cluster.leader().await.replica;
     cluster.datanode(1).process().signal(Signal::KILL);
@@ -213,63 +187,30 @@ async fn a_closed_port_ends_the_waiting_also_for_the_next_leader() {
     put_eventually(&cluster.datanode(2).addr(), region, "new").await;
 }
 
-/// Goal: it is not switched on where a datanode could not be refused, and no such datanode is admitted afterwards. Method: peers that name no storage.
+/// Goal: datanodes without a storage id are admitted beside a storage that fences, and use leases. Method: peers that name none.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_datanode_without_such_a_storage_keeps_it_off_or_stays_out() {
+async fn a_datanode_without_a_storage_id_uses_leases() {
     let cluster = cluster(1, "10s").await;
-    let fleet = Fleet::start(7..=7, &cluster.addrs(), Duration::from_millis(200));
-    cluster.connected(&[1, 7]).await;
-    let on = FencingRequest { on: Some(true), reason: String::new() };
-    let refused = cluster.operations().await.fencing(on).await.unwrap_err();
-    assert!(refused.message().contains("datanode") && refused.message().contains('7'), "{refused:?}");
-    drop(fleet);
-    cluster.connected(&[1]).await;
-    switch(&cluster, true).await;
-    let mut stream =
-        HeartbeatStream::open(&cluster.addrs()[0], Identity::datanode(8).request()).await.unwrap();
-    let refused = stream.next().await.unwrap_err();
-    assert_eq!(refused.code(), Code::FailedPrecondition, "{refused:?}");
-    assert!(refused.message().contains("metactl fencing off"), "{refused:?}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_dry_run_predicts_the_switch_and_show_names_the_gain() {
-    let cluster = cluster(1, "10s").await;
-    let fleet = Fleet::start(7..=7, &cluster.addrs(), Duration::from_millis(200));
-    cluster.connected(&[1, 7]).await;
-    metactl::on(&cluster, "fencing on --dry-run").await.fails(5, &["would be refused", "datanode 7"]);
-    assert!(!metactl::on(&cluster, "fencing show").await.data.contains("metactl fencing on"));
-    drop(fleet);
-    cluster.connected(&[1]).await;
-    eventually(LONG, "`fencing show` offers the switch", async || {
-        let shown = metactl::on(&cluster, "fencing show").await.data;
-        if shown.contains("after 2s") && shown.contains("metactl fencing on") { Ok(()) } else { Err(shown) }
-    })
-    .await;
-    for (before, wanted) in [("off", "on"), ("on", "off")] {
-        let plan = metactl::on(&cluster, &format!("fencing {wanted} --dry-run -o json")).await.json();
-        let would = plan["would"].as_str().unwrap();
-        assert!(would.starts_with(&format!("switch fencing mode {wanted}:")), "{would}");
-        assert_eq!(metactl::on(&cluster, "fencing show -o json").await.json()["state"], before);
-        switch(&cluster, wanted == "on").await;
-    }
-}
-
-/// Each command returns once the datanode has applied it, so the replica may die at once.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_switch_is_in_force_when_metactl_reports_it() {
-    let mut cluster = Cluster::builder().replicas(1).datanodes(1).timing("10s", "3s", "1s").start().await;
-    cluster.connected(&[1]).await;
-    let region = cluster.create_regions(1, None).await[0].region_id;
-    let addr = cluster.datanode(1).addr();
-    put_eventually(&addr, region, "before").await;
-    let on = metactl::on(&cluster, "fencing on -o json").await.json();
-    assert_eq!(on["waits_for"], serde_json::json!([]));
-    // While the replica is paused, the datanode can learn nothing new.
-    cluster.replicas[0].process().signal(Signal::STOP);
     all_have_heard(&cluster).await;
-    cluster.replicas[0].process().signal(Signal::CONT);
-    assert_eq!(metactl::on(&cluster, "fencing off -o json").await.json()["state"], "off");
+    let _fleet = Fleet::start(7..=7, &cluster.addrs(), Duration::from_millis(200));
+    cluster.connected(&[1, 7]).await;
+    let shown = metactl::on(&cluster, "fencing show -o json").await.json();
+    assert!(shown["fencing_storages"] == 1 && shown["leased_storages"] == 1, "{shown}");
+    metactl::on(&cluster, "fencing release typo").await.fails(5, &["metactl fencing show"]);
+}
+
+/// Goal: a storage returns to leases once its datanodes have ended, and writes then stop without metasrv. Method: the only
+/// datanode is killed, and restarts on its data directory without the declaration.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_storage_returns_to_leases_when_its_datanodes_have_ended() {
+    let mut cluster = cluster(1, "2s").await;
+    let region = cluster.create_regions(1, None).await[0].region_id;
+    let (addr, metasrv, directory) =
+        (cluster.datanode(1).addr(), cluster.addrs(), cluster.directory().to_owned());
+    all_have_heard(&cluster).await;
+    cluster.datanode(1).process = None;
+    cluster.datanode(1).start(&metasrv, &["--keep-to-leases".to_owned()], &directory);
+    put_eventually(&addr, region, "leased").await;
     cluster.replicas[0].kill();
     eventually(LONG, "a put is refused", async || match put(&addr, region, "late").await {
         Err(status) if status.code() == Code::FailedPrecondition => Ok(()),

@@ -38,7 +38,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
             "locked LockedNode",
             "node Node",
             "balance_history follower_reports labels liveness load process regions storage stored_lease write_health",
-            "lease_key loads past_lease port throughput",
+            "lease_key loads port throughput",
             "sparse",
         ],
     ),

@@ -25,7 +25,7 @@ const KEYS: [&str; 3] = ["a", "i", "q"];
 /// Time for which a quiet cluster is watched. It covers ten heartbeats of each datanode, and two follow intervals.
 const REST: Duration = Duration::from_secs(2);
 
-/// A cluster with fencing on, and the keyspace `orders` with one region on each datanode.
+/// A cluster with the keyspace `orders` with one region on each datanode.
 struct World {
     cluster: Cluster,
     meta: MetaClient,
@@ -41,7 +41,6 @@ impl World {
         let create =
             format!("keyspace create orders --range --at h --at p --followers {followers} --wait -o json");
         metactl::on(&cluster, &create).await.json();
-        metactl::on(&cluster, "fencing on -o json").await.json();
         let meta = MetaClient::frontend(cluster.addrs()).unwrap();
         let orders = Keyspace::connect(&cluster.addrs(), "orders", [].into()).await.unwrap();
         World { cluster, meta, orders }

@@ -84,11 +84,7 @@ fn values_arrive_and_mistakes_are_refused() {
         ),
         ("etcd.endpoints={http://e:12379/}", "NetworkPolicy metasrv", "12379"),
         ("settings.otlp-endpoint=http://collector:14317", "NetworkPolicy metasrv", "14317"),
-        (
-            "settings.initial-fencing=false",
-            "StatefulSet metasrv",
-            r#"METASRV_INITIAL_FENCING","value":"false""#,
-        ),
+        ("settings.renewal-lane=false", "StatefulSet metasrv", r#"METASRV_RENEWAL_LANE","value":"false""#),
         (
             "etcd.endpoints={https://e:2379},etcd.clientSecret=ours",
             "StatefulSet metasrv",

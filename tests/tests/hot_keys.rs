@@ -173,7 +173,6 @@ async fn a_proxy_in_front_of_a_datanode_is_reported_after_its_first_exit() {
     let wait_for_probe = async |cluster: &Cluster, node: u64, expected: &str| {
         wait_for_json(cluster, &format!("node show {node}"), |shown| shown["port_probe"] == expected).await
     };
-    wait_for_probe(&cluster, 2, "fencing_off").await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let flags = ["--advertise-addr".to_owned(), listener.local_addr().unwrap().to_string()];
     let (metasrv, directory) = (cluster.addrs(), cluster.directory().to_owned());
@@ -183,7 +182,6 @@ async fn a_proxy_in_front_of_a_datanode_is_reported_after_its_first_exit() {
     cluster.datanode(3).start(&metasrv, &flags, &directory);
     wait_for_json(&cluster, "node show 3", |shown| shown["addr"] == flags[1] && shown["connected"] == true)
         .await;
-    assert_eq!(metactl::on(&cluster, "fencing on").await.code, 0);
     for node in [2, 3] {
         wait_for_probe(&cluster, node, "responding").await;
     }

@@ -276,11 +276,9 @@ async fn regions_are_split_and_merged_under_their_writers() {
 async fn a_put_from_before_a_split_is_read_by_nobody() {
     let run = async |fencing: &str| {
         let builder = Cluster::steady().datanodes(2).datanode_argument("--failpoint", "put=1*sleep(4000)");
-        let mut cluster = builder.start().await;
+        let mut cluster = if fencing == "on" { builder } else { builder.on_leases() }.start().await;
         cluster.connected(&[1, 2]).await;
-        for line in [&format!("fencing {fencing}"), "keyspace create names --range --wait"] {
-            assert_eq!(metactl::on(&cluster, line).await.code, 0, "{line}");
-        }
+        assert_eq!(metactl::on(&cluster, "keyspace create names --range --wait").await.code, 0);
         let client = MetaClient::try_new(MetaClientConfig::new(cluster.addrs(), Role::Frontend, 0)).unwrap();
         let router = client.keyspace("names", LIMIT).await.unwrap();
         let old = router.locate(b"x").unwrap();

@@ -120,8 +120,8 @@ async fn status_says_who_uses_the_lane() {
     }
 }
 
-/// Goal: the pace follows the fleet's size and mode on open streams, and `status` shows it. Method: one datanode on the SDK with a
-/// region, and a plain gRPC client without. The fleet outgrows the small budget, and then switches to fencing mode.
+/// Goal: the pace follows the fleet's size and storages on open streams, and `status` shows it. Method: one datanode on the SDK with a
+/// region, and a plain gRPC client without. The fleet outgrows the small budget, and then gains a storage that fences.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_pace_follows_the_fleet() {
     let cluster = Cluster::builder().timing("10s", "60s", "1s").start().await;
@@ -134,7 +134,7 @@ async fn the_pace_follows_the_fleet() {
         })
         .await
     };
-    let sdk = LossyNode::start(&cluster.addrs(), 1, true);
+    let sdk = LossyNode::start(&cluster.addrs(), 1, false);
     cluster.connected(&[1]).await;
     cluster.create_regions(1, Some(1)).await;
     on_lane(&cluster, 1).await;
@@ -178,7 +178,7 @@ async fn the_pace_follows_the_fleet() {
     .await;
     assert!(socket.try_recv(&mut [0; BYTES]).is_err());
 
-    assert_eq!(metactl::on(&cluster, "fencing on").await.code, 0);
+    let _fencing = LossyNode::start(&cluster.addrs(), 10_000, true);
     shows(100).await;
     on_lane(&cluster, 1).await;
     assert_eq!((sdk.task.streams(), sdk.missed_leases()), (1, 0));

@@ -119,7 +119,6 @@ async fn assert_fails_over(production: &Cluster) {
 #[tokio::test(flavor = "multi_thread")]
 async fn another_installation_serves_no_request_of_the_key_value_store() {
     let (mut production, mut staging) = tokio::join!(start(2), start(1));
-    succeed(&production, "fencing on").await;
     for (cluster, value) in [(&production, "first"), (&staging, "staging")] {
         succeed(cluster, CREATE).await;
         assert_eq!(kv(cluster, &format!("put a {value}")).await.code, 0);

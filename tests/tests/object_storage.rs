@@ -256,7 +256,6 @@ async fn nothing_is_lost_through_a_kill_a_pause_splits_merges_and_a_sweep() {
     let mut setup =
         Setup::start(&server, "faults", &[("--gc-delay", "3s"), ("--commit-interval", "10ms")]).await;
     setup.grow().await;
-    setup.enable_fencing().await.unwrap();
     let keyspace = setup.keyspace("users", ["h".to_owned(), "p".to_owned()]).await.unwrap();
     let writers = Writers::start(&keyspace, ["b", "f", "j", "w"]);
     writers.progress().await.unwrap();
@@ -354,7 +353,6 @@ async fn a_region_leaves_a_datanode_whose_larger_requests_are_dropped() {
     let keyspace = setup.keyspace("users", []).await.unwrap();
     keyspace.put("before", &[1; 2_000]).await.unwrap();
     setup.grow().await;
-    setup.enable_fencing().await.unwrap();
     assert_eq!(keyspace.locate("before").node_id, 1);
 
     drops.store(true, Relaxed);
@@ -422,10 +420,6 @@ pub async fn survives_an_outage(period: Duration) {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_orderly_stop_moves_100_regions_at_30_ms_a_request() {
     let Some((server, _directory)) = server().await else { return };
-    for has_fencing in [false, true] {
-        let (moved, took) =
-            orderly_stop(&server, 100, has_fencing, &[("--shutdown-timeout", "90s")]).await.unwrap();
-        println!("fencing {has_fencing}: {moved} regions moved in {took:?}");
-        assert_eq!(moved, 100, "fencing {has_fencing}: after {took:?}");
-    }
+    let (moved, took) = orderly_stop(&server, 100, &[("--shutdown-timeout", "90s")]).await.unwrap();
+    assert_eq!(moved, 100, "after {took:?}");
 }

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use metasrv_proto::admin::PutRequest;
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_tests::binaries::binary;
-use metasrv_tests::cluster::Cluster;
+use metasrv_tests::cluster::{Builder, Cluster};
 use metasrv_tests::metactl::{Run, assert_time, command, fields, on, run, sorted};
 use metasrv_tests::replica::channel;
 use metasrv_tests::wait::eventually;
@@ -17,7 +17,11 @@ const LONG: Duration = Duration::from_secs(40);
 
 /// Three datanodes with four regions each.
 async fn start(replicas: usize) -> Cluster {
-    let cluster = Cluster::builder().replicas(replicas).datanodes(3).start().await;
+    start_with(Cluster::builder().replicas(replicas)).await
+}
+
+async fn start_with(builder: Builder) -> Cluster {
+    let cluster = builder.datanodes(3).start().await;
     cluster.connected(&[1, 2, 3]).await;
     done(&cluster, "region create --count 12 --reason start").await;
     healthy(&cluster).await;
@@ -98,7 +102,7 @@ async fn the_death_of_a_leader_is_no_outage() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_datanode_is_named_until_its_regions_are_written_to_elsewhere() {
-    let mut cluster = start(1).await;
+    let mut cluster = start_with(Cluster::builder().replicas(1).on_leases()).await;
     measured(&cluster, "healthy").await;
     kill(&mut cluster, 2);
     let status = eventually(LONG, "status reports the silent datanode", async || {
@@ -226,7 +230,7 @@ async fn why_quotes_the_error_of_the_datanode() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_etcd_every_tool_names_it_first() {
-    let mut cluster = start(3).await;
+    let mut cluster = start_with(Cluster::builder().replicas(3).on_leases()).await;
     cluster.etcd.as_mut().unwrap().kill_member(0);
     let (code, status) = until(&cluster, "status", |status| status["regions_without_writer"] == 12).await;
     assert_eq!((code, codes(&status)), (10, vec!["etcd_silent"]));

@@ -148,7 +148,7 @@ fn long_leases() -> Builder {
 /// are, and the history says so. Method: kill -9 of one of five, without a supervisor.
 #[tokio::test(flavor = "multi_thread")]
 async fn regions_of_a_killed_datanode_move_when_its_lease_is_over() {
-    let mut written = Written::start(short_leases(), 5).await;
+    let mut written = Written::start(short_leases().on_leases(), 5).await;
     let before = written.routes().await;
     let lost = written.on(1).await;
     written.cluster.datanode(1).process.take().unwrap().kill();
@@ -173,7 +173,7 @@ async fn regions_of_a_killed_datanode_move_when_its_lease_is_over() {
 /// would wait for; the certificate stands in the history before what followed from it.
 #[tokio::test(flavor = "multi_thread")]
 async fn regions_of_a_reaped_worker_need_not_wait_for_its_lease() {
-    let mut written = Written::start(long_leases().supervised(), 5).await;
+    let mut written = Written::start(long_leases().on_leases().supervised(), 5).await;
     let lost = written.on(1).await;
     written.cluster.datanode(1).process().kill_child().unwrap();
     written.writers.written(&lost).await.unwrap();
@@ -201,7 +201,7 @@ async fn regions_of_a_reaped_worker_need_not_wait_for_its_lease() {
 /// proves that its predecessor has ended. Method: kill -9 and a start under leases that nobody would wait for.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_datanode_has_its_regions_back_at_once() {
-    let mut written = Written::start(long_leases(), 3).await;
+    let mut written = Written::start(long_leases().on_leases(), 3).await;
     let before = written.routes().await;
     let its = written.on(1).await;
     written.cluster.datanode(1).process.take().unwrap().kill();
@@ -297,7 +297,7 @@ async fn a_cordoned_node_gets_no_more_regions_and_keeps_its_own() {
 async fn a_datanode_that_writes_without_a_right_is_found() {
     for faulty in [false, true] {
         let builder = if faulty { short_leases().faulty_datanodes() } else { short_leases() };
-        let mut written = Written::start(builder, 4).await;
+        let mut written = Written::start(builder.on_leases(), 4).await;
         let lost = written.on(1).await;
         written.cluster.datanode(1).process().signal(Signal::STOP);
         written.writers.written(&lost).await.unwrap();

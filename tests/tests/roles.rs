@@ -131,7 +131,7 @@ async fn is_call_denied(channel: Channel, path: &str, call: &str) -> bool {
         "Supervisor/OfferStorage" => send!(OfferStorageRequest node_id),
         "Supervisor/ReportStartFailure" => send!(ReportStartFailureRequest node_id),
         "Supervisor/Leave" => send!(LeaveRequest node_id),
-        "Operations/Fencing" => send!(FencingRequest on: Some(false)),
+        "Operations/Fencing" => send!(FencingRequest release_storage: "none".to_owned()),
         "Operations/AcceptLoss?" => send!(AcceptLossRequest dry_run),
         "Operations/ConfirmRestore?" => send!(ConfirmRestoreRequest dry_run),
         "Operations/DrainNode?" => send!(DrainNodeRequest dry_run),
@@ -208,12 +208,14 @@ async fn a_viewer_runs_the_commands_that_inspect_and_reaches_no_data() {
     let inspecting = "status; top --once; doctor; member list; leader show; node list; node show 1; region list; \
         region show 1; keyspace list; keyspace show users; keyspace locate users ada; keyspace advise users; route list; \
         failover show; fencing show; balance show; procedure list; events; history region 1; why region 1; plan drain 1; \
-        fsck; logs; wait --for healthy; rebalance --dry-run; fencing on --dry-run; snapshot confirm --dry-run";
+        fsck; logs; wait --for healthy; rebalance --dry-run; snapshot confirm --dry-run";
     for line in inspecting.split("; ").chain([bundle.as_str()]) {
         let ran = secured.metactl("viewer", line).await;
         assert!(ran.code == 0 && !format!("{ran:?}").contains("requires the identity"), "{line}: {ran:?}");
     }
-    for line in ["node drain 1", "rebalance", "fencing on", "log-level debug", "keyspace drop users --yes"] {
+    for line in
+        ["node drain 1", "rebalance", "fencing release s", "log-level debug", "keyspace drop users --yes"]
+    {
         let ran = secured.metactl("viewer", line).await;
         assert!(ran.code != 0 && ran.said.contains("requires the identity admin"), "{line}: {ran:?}");
     }

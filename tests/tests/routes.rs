@@ -313,13 +313,12 @@ async fn serves_orders(addr: String, stale: bool) {
     .await;
 }
 
-/// Goal: a frontend that starts while etcd is down finds the writers. Method: fencing is on, and etcd is stopped; every replica is asked
+/// Goal: a frontend that starts while etcd is down finds the writers. Method: etcd is stopped; every replica is asked
 /// in every way; a replica that is restarted has no routes.
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_serve_their_last_routes_while_etcd_is_down() {
     let mut cluster = Cluster::builder().replicas(2).datanodes(1).timing("5s", "3s", "200ms").start().await;
     cluster.connected(&[1]).await;
-    succeeds(&cluster, "fencing on").await;
     succeeds(&cluster, "keyspace create orders --range --at m --wait").await;
     for addr in cluster.addrs() {
         serves_orders(addr, false).await;

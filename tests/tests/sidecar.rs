@@ -36,7 +36,7 @@ const WORK: &str = "--work --regions 1";
 /// The flags of a sidecar that routes the keys of four regions.
 const ROUTE: &str = "--route /keys/{key} --regions 4";
 
-/// An installation in fencing mode, and the applications of its sidecars.
+/// An installation, and the applications of its sidecars.
 struct Site {
     apps: Apps,
     cluster: Cluster,
@@ -45,7 +45,7 @@ struct Site {
 impl Site {
     /// Starts one replica with leases of this length. Each sidecar gets `flags`.
     async fn start(lease: &str, flags: &str) -> Site {
-        let builder = Cluster::steady().argument("--initial-fencing", "on").argument("--region-lease", lease);
+        let builder = Cluster::steady().argument("--region-lease", lease);
         Site::on(builder.start().await, flags)
     }
 

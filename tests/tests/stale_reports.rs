@@ -130,17 +130,15 @@ async fn doctor_reduces_an_emptied_etcd_to_one_fault_and_its_cure() {
     prints(&cluster.addrs()[0], "doctor", 0, &["0 faults"]).await;
 }
 
-/// Goal: fencing mode and the commit are shown. Method: status, `doctor` and `member list` of an embedded replica.
+/// Goal: the kind of the storage and the commit are shown. Method: status, `doctor` and `member list` of an embedded replica.
 #[tokio::test(flavor = "multi_thread")]
-async fn fencing_mode_and_the_commit_are_reported() {
+async fn the_storage_and_the_commit_are_reported() {
     let cluster = Cluster::builder().etcd(0).datanodes(1).start().await;
     cluster.connected(&[1]).await;
     let (replica, addr) = (&cluster.replicas[0], &cluster.addrs()[0]);
     let fencing = replica.status().await.unwrap().fencing.unwrap();
-    assert!(fencing.state == "off" && fencing.available && fencing.lease_ms > 0, "{fencing:?}");
-    prints(addr, "doctor", 0, &["fencing: off.", "`metactl fencing on`", "port_probe: datanode 1"]).await;
-    prints(addr, "fencing on", 0, &[]).await;
-    prints(addr, "doctor", 0, &["fencing: on."]).await;
+    assert_eq!(fencing.fencing_storages + fencing.leased_storages, 1, "{fencing:?}");
+    prints(addr, "doctor", 0, &["fencing: Storage", "port_probe: datanode 1"]).await;
 
     let member = on(&cluster, "member list -o json").await.rows().remove(0);
     let commit = member["commit"].as_str().unwrap();

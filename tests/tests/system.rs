@@ -45,7 +45,6 @@ mod helm;
 mod help;
 mod hot_keys;
 mod incident;
-mod initial_fencing;
 mod installation;
 mod keyspaces;
 mod kubernetes;

@@ -57,7 +57,8 @@ async fn what_is_done_for_a_trace_is_found_under_its_name() {
 /// leader and of both datanodes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_procedure_is_one_trace_on_leader_and_datanodes() {
-    let builder = Cluster::steady().datanodes(2).argument("--log-level", "info,metasrv_control=debug");
+    let builder =
+        Cluster::steady().datanodes(2).on_leases().argument("--log-level", "info,metasrv_control=debug");
     let mut cluster = builder.datanode_argument("--log-level", "info,datanode=debug").start().await;
     cluster.connected(&[1, 2]).await;
     let region = cluster.create_regions(1, Some(1)).await.remove(0).region_id;

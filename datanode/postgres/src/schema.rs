@@ -13,6 +13,14 @@ use crate::error::statement_error;
 use crate::pool::Pool;
 use crate::sql::{bytea, column};
 
+/// Fails unless the database refuses a transaction of an older epoch. The statement changes and locks nothing.
+const CHECK_FENCE: &str = "DO $check$ DECLARE stored metasrv.regions; BEGIN
+    SELECT * INTO stored FROM metasrv.regions LIMIT 1;
+    PERFORM metasrv.begin_write(coalesce(stored.id, 0), coalesce(stored.epoch, 0) - 1, coalesce(stored.owner, 0), false);
+    RAISE SQLSTATE 'MS002' USING MESSAGE = 'the database accepts a write of an older epoch',
+        HINT = 'Undo the changes to the functions metasrv.begin_write and metasrv.fence';
+    EXCEPTION WHEN SQLSTATE 'MS001' THEN NULL; END $check$";
+
 /// The script that leads to each version, starting with version 1. Each sets `metasrv.storage.version`.
 const MIGRATIONS: [&str; 2] = [include_str!("schema/1.sql"), include_str!("schema/2.sql")];
 
@@ -60,6 +68,7 @@ impl Setup {
         let prepare = async {
             migrate(&pool).await?;
             pool.run(&format!("SELECT metasrv.check_settings({})", self.options.trust_storage)).await?;
+            pool.run(CHECK_FENCE).await?;
             let ran = run_script(&pool, &self.script, deadline).await;
             ran.map_err(|error| in_step("the service's schema script failed", error))?;
             refuse_unlogged_tables(&pool, self.options.allow_unlogged_tables).await

@@ -265,6 +265,10 @@ impl Store for Postgres {
         Some(&self.0.home.instance)
     }
 
+    fn writes_until_refused(&self) -> bool {
+        true
+    }
+
     async fn raise(&self, claim: Claim) -> Result<()> {
         let storage = self.storage_arguments(claim.installation);
         let sql = format!("SELECT metasrv.raise_epoch({storage}, {})", claim_arguments(claim));

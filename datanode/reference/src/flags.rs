@@ -285,7 +285,7 @@ const SIDECAR_ONLY: &[Setting] = &[
         "allow-overlap",
         "",
         None,
-        "Declare that the application's storage checks epochs, or that two owners are harmless. In fencing mode, \
+        "Declare that the application's storage checks epochs, or that two owners are harmless. If all sidecars do, \
          calls then continue without metasrv, and no move waits for them",
     ),
     setting(

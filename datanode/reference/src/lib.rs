@@ -457,6 +457,7 @@ fn task_options(
 ) -> HeartbeatTaskOptions {
     let mut options = HeartbeatTaskOptions::new(client, settings.advertise_addr.clone(), regions);
     options.interval = settings.heartbeat_interval;
+    options.declares_fencing = settings.keep_to_leases.then_some(false);
     options.info =
         NodeInfo { zone: settings.zone.clone(), weight: settings.weight, ..describe_this_process() };
     options.info.host = settings.host.clone().unwrap_or_else(|| options.info.hostname.clone());
@@ -505,6 +506,7 @@ fn open_storage(shared: Option<PathBuf>, directory: &DataDirectory) -> Result<St
         None => (directory.path().join("regions"), "--data"),
     };
     let storage = StorageDirectory::open(&path, directory)
+        .and_then(|storage| storage.check_fence().map(|()| storage))
         .map_err(|error| format!("cannot open the region storage {} ({setting}): {error}", path.display()))?;
     let id = storage.describe().id;
     tracing::info!(storage = id, path = %path.display(), "opened the region storage");

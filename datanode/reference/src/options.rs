@@ -34,6 +34,9 @@ const FOLLOW_INTERVALS: RangeInclusive<Duration> = Duration::from_millis(10)..=D
 pub struct Options {
     #[command(flatten)]
     flags: RunFlags,
+    /// Use leases although the storage fences; for tests of the lease rules
+    #[arg(long, hide = true)]
+    keep_to_leases: bool,
     /// Keep writing after the lease has ended, ignoring fencing; for tests that must detect this
     #[cfg_attr(feature = "failpoints", arg(long, hide = true))]
     #[cfg_attr(not(feature = "failpoints"), arg(skip))]
@@ -78,6 +81,8 @@ pub struct Settings {
     pub write_intervals: Option<PathBuf>,
     /// Whether to write without a valid lease, for tests that must detect this.
     pub write_without_right: bool,
+    /// Whether to use leases although the storage fences, for tests.
+    pub keep_to_leases: bool,
     /// Whether the datanode runs as the worker of a supervisor process.
     pub supervised: bool,
     /// Whether leases are also renewed by UDP.
@@ -246,6 +251,7 @@ impl Options {
             warm_up_limit,
             write_intervals,
             write_without_right: self.write_without_right,
+            keep_to_leases: self.keep_to_leases,
             supervised,
             renewal_lane,
             shutdown_timeout,

@@ -196,6 +196,26 @@ impl StorageDirectory {
         [file, File::open(folder)?, File::open(&self.path)?].iter().try_for_each(File::sync_all)
     }
 
+    /// Checks that a name can be claimed only once, on which the fence relies. A full or read-only directory passes, because
+    /// the storage check keeps regions away from it.
+    ///
+    /// # Errors
+    /// A second claim has replaced the first.
+    pub fn check_fence(&self) -> Result<()> {
+        let file = self.path.join(format!("fence.{:016x}.new", datanode::new_incarnation().nonce));
+        let claim = |owner: &str| private_fs::publish(&file, |file| file.write_all(owner.as_bytes()));
+        let owner =
+            claim("first").and_then(|()| claim("second")).and_then(|()| std::fs::read_to_string(&file));
+        // A file that is left behind is never read.
+        let _ = std::fs::remove_file(&file);
+        if owner.is_ok_and(|owner| owner != "first") {
+            return Err(Error::other(
+                "its file system lets a hard link replace a file. Use another file system",
+            ));
+        }
+        Ok(())
+    }
+
     /// Returns where the storage is, and whether it is a copy.
     pub fn origin(&self) -> &StorageOrigin {
         &self.origin

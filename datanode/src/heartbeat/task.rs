@@ -86,6 +86,9 @@ pub struct HeartbeatTaskOptions {
     /// [`DataDirectory::evidence`](crate::DataDirectory::evidence). It lets the node's next process prove
     /// that this one has exited. Use `None` if there is no such lock or it is unreliable.
     pub directory_lock: Option<DirectoryLock>,
+    /// Replaces [`RegionServer::writes_until_refused`] in the handshake, so that tests can run one engine on both kinds of storage.
+    #[doc(hidden)]
+    pub declares_fencing: Option<bool>,
 }
 
 impl HeartbeatTaskOptions {
@@ -112,6 +115,7 @@ impl HeartbeatTaskOptions {
             handlers: Vec::new(),
             incarnation: None,
             directory_lock: None,
+            declares_fencing: None,
         }
     }
 
@@ -218,11 +222,12 @@ impl HeartbeatTask {
             handlers,
             incarnation,
             directory_lock,
+            declares_fencing,
         } = options;
         let incarnation = incarnation.unwrap_or_else(new_incarnation);
         let capabilities = capabilities(&*region_server);
         let has_storage_check = region_server.abilities().storage_check.is_some();
-        let storage = storage.map(|storage| describe_storage(storage, &*region_server));
+        let storage = storage.map(|storage| describe_storage(storage, &*region_server, declares_fencing));
         let keeper =
             Arc::new(RegionAliveKeeper::new(Arc::clone(&region_server), clock, full_report_interval));
         let (event_sender, events) = events;
@@ -544,7 +549,11 @@ async fn watch_addresses(shared: Arc<HeartbeatState>) {
     shared.client.watch_configured_addresses(report).await;
 }
 
-fn describe_storage(Storage { id, fences }: Storage, server: &dyn RegionServer) -> RegionStorage {
+fn describe_storage(
+    Storage { id, fences }: Storage,
+    server: &dyn RegionServer,
+    declared: Option<bool>,
+) -> RegionStorage {
     /// A character has up to four bytes, and metasrv accepts 1,024 bytes.
     const MAX_LOCATION_CHARS: usize = 256;
     let abilities = server.abilities();
@@ -553,7 +562,7 @@ fn describe_storage(Storage { id, fences }: Storage, server: &dyn RegionServer) 
         id,
         fences,
         instance: abilities.storage_instance.unwrap_or_default().to_owned(),
-        writes_until_refused: Some(fences && server.writes_until_refused()),
+        writes_until_refused: Some(fences && declared.unwrap_or_else(|| server.writes_until_refused())),
         location: origin.location.chars().take(MAX_LOCATION_CHARS).collect(),
         copy_of: origin.copy_of.unwrap_or_default(),
         is_bucket: origin.is_bucket,

@@ -554,7 +554,10 @@ impl RegionAliveKeeper {
         if by_stream
             && self.common_lease.set_until_refused(self.supports_until_refused && lease.until_refused)
         {
-            tracing::info!(until_refused = self.common_lease.is_until_refused(), "fencing mode changed");
+            tracing::info!(
+                until_refused = self.common_lease.is_until_refused(),
+                "the storage has changed its kind"
+            );
             revived.extend(regions.iter().map(|(region, _)| *region));
         }
         if let Some(renewed) = &lease.renewed_set {

@@ -309,7 +309,7 @@ impl<S: Shard> RegionServer for Server<S> {
     }
 
     fn writes_until_refused(&self) -> bool {
-        true
+        self.store.writes_until_refused()
     }
 
     async fn newest_epoch(&self, region: RegionId) -> Result<Epoch, RegionError> {

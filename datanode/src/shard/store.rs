@@ -71,6 +71,12 @@ pub trait Store: Send + Sync + 'static {
         None
     }
 
+    /// Returns whether nodes may write past their leases, and regions may fail over at once. Return `true` only if the store
+    /// passes the [contract test](crate::fencing). With the default, `false`, leases protect the regions too.
+    fn writes_until_refused(&self) -> bool {
+        false
+    }
+
     /// Durably makes `claim` the owner of its region, and creates the region if it is new. Afterwards no
     /// transaction of an older claim may commit. The call must finish even if an older owner is paused inside
     /// a transaction. The same claim may repeat it.

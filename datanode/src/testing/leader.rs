@@ -41,7 +41,6 @@ pub(super) struct Leader {
     pub now: BootTime,
     pub timing: Timing,
     pub listening: SilenceClock,
-    pub fencing: bool,
     pub nodes: BTreeMap<NodeId, Node>,
     pub regions: BTreeMap<RegionId, Region>,
     pub keyspaces: BTreeMap<String, Keyspace>,
@@ -66,7 +65,6 @@ impl Leader {
             now,
             timing,
             listening: SilenceClock::new(timing.region_lease, timing.heartbeat_interval, now),
-            fencing: false,
             nodes: BTreeMap::new(),
             regions: BTreeMap::new(),
             keyspaces: BTreeMap::new(),
@@ -149,7 +147,9 @@ impl Leader {
     }
 
     pub fn storage_refuses(&self, node: NodeId) -> bool {
-        self.fencing && self.nodes.get(&node).is_some_and(|node| node.storage.fences)
+        let Some(storage) = self.nodes.get(&node).map(|node| &node.storage.id) else { return false };
+        let mut sharing = self.nodes.values().map(|node| &node.storage).filter(|it| it.id == *storage);
+        sharing.all(|it| it.fences && it.writes_until_refused())
     }
 
     fn reach(&self, node: &Node) -> Reach {

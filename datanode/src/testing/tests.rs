@@ -20,6 +20,7 @@ struct Recorder {
     calls: Mutex<Vec<String>>,
     is_broken: AtomicBool,
     storage: &'static str,
+    fences: bool,
 }
 
 impl Recorder {
@@ -70,13 +71,18 @@ impl RegionServer for Recorder {
         true
     }
     fn writes_until_refused(&self) -> bool {
-        true
+        self.fences
     }
 }
 
 /// Starts two datanodes, and creates a region on the first.
 async fn cluster() -> (TestMetasrv, [HeartbeatTask; 2], [Arc<Recorder>; 2], RegionId) {
-    let (metasrv, servers) = (TestMetasrv::start(), <[Arc<Recorder>; 2]>::default());
+    cluster_with(false).await
+}
+
+async fn cluster_with(fences: bool) -> (TestMetasrv, [HeartbeatTask; 2], [Arc<Recorder>; 2], RegionId) {
+    let (metasrv, servers) =
+        (TestMetasrv::start(), [(); 2].map(|()| Arc::new(Recorder { fences, ..Recorder::default() })));
     let first = metasrv.datanode(1, servers[0].clone()).await.unwrap();
     let second = metasrv.datanode(2, servers[1].clone()).await.unwrap();
     let region = metasrv.create_regions(1).await.unwrap()[0];
@@ -183,8 +189,7 @@ async fn regions_that_are_given_up_or_shut_down_move_before_their_lease_ends() {
 
 #[tokio::test(start_paused = true)]
 async fn with_fencing_only_the_storage_stops_an_old_writer() {
-    let (metasrv, nodes, _, region) = cluster().await;
-    metasrv.enable_fencing();
+    let (metasrv, nodes, _, region) = cluster_with(true).await;
     metasrv.move_region(region, 2).await.unwrap();
     metasrv.disconnect(2);
     assert_eq!(history(&metasrv, &nodes, region).await, [[false, true], [true, true]]);

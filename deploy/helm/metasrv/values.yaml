@@ -14,8 +14,6 @@ resources:
   requests: {cpu: 10m, memory: 256Mi}
   limits: {memory: 1Gi}
 # The replicas' settings, such as {region-lease: 10s, balance-delay: 5m}. See docs/reference/configuration.md.
-# With the reference datanodes, initial-fencing defaults to on. With your own, set {initial-fencing: on} if their storage rejects stale
-# writers. See docs/design/failover.md.
 settings: {}
 
 # These seven values apply to all pods. A value of the same name below `etcd` or `datanodes` replaces one for those pods, even if it is empty.

@@ -62,7 +62,11 @@ async fn a_pair_survives_a_split_and_a_failover() -> Outcome {
     let node_b = metasrv.datanode(2, b.clone()).await?;
     metasrv.disconnect(1);
     metasrv.advance(Duration::from_secs(7)).await;
-    assert!(node_b.keeper().write_guard(right).is_ok() && node_a.keeper().write_guard(right).is_err());
+    assert!(node_b.keeper().write_guard(right).is_ok());
+    // Node 1 has not heard of the failover, so only the log can stop it.
+    if let Ok(guard) = node_a.keeper().write_guard(right) {
+        assert!(Store::put(&a, right, guard.epoch(), &[("tom", "2")]).await.is_err());
+    }
     assert_eq!(b.get(right, "tom").await.map_err(failure)?.as_deref(), Some("1"));
 
     let stored = b.stored_regions(left, 10).await?;

@@ -175,9 +175,9 @@ event_kinds! {
     MaintenanceOn = "maintenance_on";
     /// Maintenance mode was switched off, so regions can move automatically again.
     MaintenanceOff = "maintenance_off";
-    /// Fencing mode was switched on, by an operator or by the setting `initial-fencing`.
+    /// A storage that has regions started to fence.
     FencingOn = "fencing_on";
-    /// Fencing mode was switched off.
+    /// A storage returned to leases.
     FencingOff = "fencing_off";
     /// The leader engaged the failover brake, which suspends failovers. Too many datanodes stopped sending
     /// heartbeats at the same time, which suggests a network fault.

@@ -247,7 +247,7 @@ metrics! {
             "Number of regions that wait for a failover, because their datanode is lost or has stopped.";
         regions_past_lease: IntGauge [] "metasrv_regions_past_lease"
             "Number of regions that await a failover, but whose silent datanode may still be writing. This \
-             happens in fencing mode, where a datanode keeps writing after its leases expire.";
+             happens on a storage that fences, where a datanode keeps writing after its leases expire.";
         regions_stuck: IntGauge [] "metasrv_regions_stuck"
             "Number of stuck regions. A region is stuck if it has writes in flight, but no write has \
              finished for five seconds.";
@@ -272,7 +272,7 @@ metrics! {
         migration_stopped: Histogram [] "metasrv_migration_stopped_seconds"
             "Time for which a migration pauses a region's writes. The measurement starts when the leader \
              records its decision to stop writes on the source datanode, and ends when the leader commits \
-             the region's new route. Migrations in fencing mode are not counted.";
+             the region's new route. Migrations on a storage that fences are not counted.";
         balance_moves: IntCounterVec ["rule": BALANCE_RULE, "outcome": MOVE_OUTCOME]
             "metasrv_balance_moves_total"
             "Moves of regions that automatic balancing attempted.";

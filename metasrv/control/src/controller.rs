@@ -148,7 +148,6 @@ impl Controller {
         let ControlState { cx, monitors, failover, procedures, schedulers, .. } = &mut self.state;
         monitors.settings.tick(cx, now);
         cx.publish_balance_mode();
-        monitors.fencing.tick(cx, now);
         let udp_due = monitors.udp_silence.tick(cx, now);
         let ports_due = monitors.ports.tick(cx, now);
         monitors.quarantine.tick(cx, now);

@@ -606,7 +606,7 @@ pub struct LostNodeSnapshot {
     health: Health,
     holder: Option<Incarnation>,
     exit_proof: Option<ExitProof>,
-    /// Whether fencing mode applies to the datanode's storage.
+    /// Whether the datanode's storage fences.
     is_fenced: bool,
     /// The regions to plan for, sorted by id.
     regions: Vec<RegionSnapshot>,

@@ -15,7 +15,7 @@
 //! leader, and **healthy** once every writer is confirmed. [`crate::disruption`] limits how long it may settle.
 //!
 //! Without a leader, the server derives the verdict itself: unhealthy once all leases have expired, or after
-//! ten seconds in fencing mode unless a storage is exempt. That verdict is never better than the last leader's.
+//! ten seconds if all storages fence. That verdict is never better than the last leader's.
 //!
 //! The verdict is for reporting only. Failover and lease decisions do not depend on it.
 

@@ -1,13 +1,13 @@
 //! Divides the budget of UDP renewals among the datanodes.
 //!
-//! UDP renewals shorten a failover only in fencing mode, and only for a datanode with regions. Any other
+//! UDP renewals shorten a failover only on a storage that fences, and only for a datanode with regions. Any other
 //! datanode is merely suspected sooner, which is worth the cost in a small fleet. With the default heartbeat
 //! interval:
 //!
 //! | fleet | datanodes that send | interval |
 //! | --- | --- | --- |
 //! | up to 250 datanodes | all | 100 ms |
-//! | fencing mode, up to 1,000, 2,000 or 3,000 datanodes with regions | those with regions | 100, 200 or 300 ms |
+//! | a storage fences, up to 1,000, 2,000 or 3,000 datanodes with regions | those with regions | 100, 200 or 300 ms |
 //! | any other, or the leader [sheds](crate::overload) | none | |
 //!
 //! A longer interval would detect silence no sooner than the heartbeats do. The pace slows down only when
@@ -20,7 +20,7 @@ use crate::udp_renewal;
 /// Datagrams per second that the leader accepts in any mode.
 const SMALL_BUDGET: u128 = 2_500;
 
-/// Datagrams per second that the leader accepts in fencing mode.
+/// Datagrams per second that the leader accepts on a storage that fences.
 const FENCING_BUDGET: u128 = 10_000;
 
 /// Minimum number of datagrams per heartbeat interval at a reduced pace.

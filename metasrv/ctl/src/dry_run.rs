@@ -11,14 +11,14 @@ use metasrv_settings::shell::quote;
 use serde::Serialize;
 
 use crate::cli::{
-    Command, FencingCommand, Format, GlobalArgs, KeyspaceCommand, LeaderCommand, NodeArg, NodeCommand,
-    ProcedureCommand, RegionCommand, SnapshotCommand,
+    Command, Format, GlobalArgs, KeyspaceCommand, LeaderCommand, NodeArg, NodeCommand, ProcedureCommand,
+    RegionCommand, SnapshotCommand,
 };
 use crate::exit::{Exit, Failure};
 use crate::keyspace::keys::{BoundArg, is_hashed};
 use crate::output::{print, render_value};
 use crate::session::Session;
-use crate::{fencing, node, procedure, survey};
+use crate::{node, procedure, survey};
 
 /// The output of a dry run. The JSON field names are stable.
 #[derive(Serialize)]
@@ -43,9 +43,6 @@ pub async fn run(command: Command, global: &GlobalArgs) -> Result<(), Failure> {
             migrate(session, args.region, args.to).await?
         }
         Command::Region { command: RegionCommand::Drop(args) } => drop_region(session, args.region).await?,
-        Command::Fencing { command } => {
-            return fencing::plan(session, matches!(command, FencingCommand::On { .. })).await;
-        }
         Command::Keyspace { command } => keyspace(session, command).await?,
         Command::Leader { command: LeaderCommand::Transfer { to, .. } } => transfer(session, &to).await?,
         Command::Procedure { command: ProcedureCommand::Cancel { id, .. } } => {

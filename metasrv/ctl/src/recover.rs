@@ -217,7 +217,7 @@ pub async fn run(session: &Session, args: RecoverArgs, global: &GlobalArgs) -> R
         (false, _) => print_stderr("the metadata matches the storage; there is nothing to recover"),
         (true, None) => print_stderr("recovered: the metadata matches the storage"),
         (true, Some(_)) => print_stderr(
-            "recovered: the metadata matches the storage. The storage has no settings, so set fencing mode, cordons and \
+            "recovered: the metadata matches the storage. The storage has no settings, so set cordons and \
              the settings of keyspaces again",
         ),
     }

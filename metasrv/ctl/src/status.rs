@@ -118,7 +118,7 @@ fn fail_if_unhealthy(overview: &Overview) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use metasrv_proto::admin::{
-        Assessment, Cause, FencingSummary, FollowerView, GetStatusResponse, KeyRange, Region,
+        Assessment, Cause, FencingSummary, FollowerView, GetStatusResponse, KeyRange, Region, StorageKind,
     };
 
     use super::*;
@@ -276,22 +276,16 @@ DO         Check first:
     }
 
     #[test]
-    fn fencing_mode_is_shown_with_its_gain() {
+    fn the_kind_of_each_storage_is_shown_with_its_reason() {
         let mut leader = leading(12, 12);
-        leader.status.as_mut().unwrap().fencing = Some(FencingSummary {
-            state: "off".to_owned(),
-            available: true,
-            lease_ms: 5_000,
-            exempt_storages: 0,
-        });
+        let storages =
+            vec![StorageKind { id: "s".to_owned(), why: "x".to_owned(), ..StorageKind::default() }];
+        leader.status.as_mut().unwrap().fencing =
+            Some(FencingSummary { leased_storages: 1, storages, ..FencingSummary::default() });
         let overview = overview(vec![leader]);
         let screen = overview.render(Format::Table);
-        assert!(
-            screen.contains("FENCING MODE  off. ") && screen.contains("`metactl fencing on`"),
-            "{screen}"
-        );
-        let json = serde_json::to_value(&overview).unwrap();
-        assert_eq!((&json["fencing"]["state"], &json["fencing"]["available"]), (&"off".into(), &true.into()));
+        assert!(screen.contains("Storage s uses leases: x."), "{screen}");
+        assert_eq!(serde_json::to_value(&overview).unwrap()["fencing"]["storages"][0]["kind"], "leases");
     }
 
     /// Checks that replicas with different etcd prefixes are reported as unhealthy, because they form

@@ -1,176 +1,156 @@
-//! The fencing state: whether metasrv relies on storage to reject writes with an older epoch.
+//! Tells which storages fence. [`metasrv_core::storage_kind`] has the rules.
 //!
-//! | state | a datanode may write | a region of a lost datanode moves |
+//! | storage | a datanode may write | a region of a lost datanode moves |
 //! | --- | --- | --- |
-//! | off | until its lease expires | after every lease that the datanode may hold has expired |
-//! | begins | until its lease expires | as when off, but datanodes that do not fence are no longer admitted |
-//! | on | until its storage rejects the write | immediately: the new owner raises the epoch at the storage |
-//! | ends | until its lease expires, once it has been notified | immediately, while any datanode may not have been notified |
+//! | uses leases | until its lease expires | after every lease that the datanode may hold has expired |
+//! | fences | until the storage rejects the write | at once: the new owner raises the epoch at the storage |
 //!
-//! With fencing on, an outage of metasrv or etcd stops no writer. This is safe because every datanode of a
-//! storage fences. No other datanode is admitted to it from before the first one is allowed to write past its
-//! lease until the last one has confirmed that it stopped.
-//!
-//! For an [exempt](metasrv_core::exemption) storage, every state is like `off`.
+//! On a storage that fences, an outage of metasrv or etcd stops no writer. That is safe because a datanode that would not
+//! raise the epoch is admitted only after all such writers have ended.
 
-mod exemptions;
+mod changes;
+mod rosters;
 
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, Ordering};
 
-use metasrv_core::exemption;
 use metasrv_core::guard::Rule;
+use metasrv_core::storage_kind;
 use metasrv_core::time::BootTime;
-use metasrv_proto::admin::FencingRecord;
-use metasrv_store::schema::record::Versioned;
-use parking_lot::RwLock;
+use metasrv_store::schema::storage_kinds::StorageKinds;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::{Notify, watch};
 
 use crate::nodes::{Node, NodeTable, original_storage};
 use crate::recovery::Recovery;
 use crate::term::TermHandles;
 
-pub use exemptions::{FencingPlan, NotAdmitted};
-
-/// Whether leases or storage fencing protect regions from a second writer, including the transitions between
-/// the two.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum FencingMode {
-    /// Fencing is off, and only leases protect regions.
-    Off,
-    /// Fencing is being enabled, but the fencing record is not stored yet.
-    Enabling,
-    /// Fencing is on, and the storage rejects writes with an older epoch.
-    On,
-    /// Fencing is being disabled, but is still relied on until every datanode obeys its leases again.
-    Disabling,
+/// The reason why a datanode that does not fence is kept out.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum NotAdmitted {
+    /// Other datanodes of this storage may write past their leases.
+    #[error(
+        "storage {0} fences, but this datanode does not. Start it like the other datanodes of that storage (a sidecar: \
+         with --allow-overlap). To return the storage to leases, stop those datanodes. If one of them has ended without \
+         a report, run `metactl fencing release STORAGE`"
+    )]
+    StorageFences(String),
+    /// The storage's record is being changed.
+    #[error("this datanode does not fence, and its storage is changing its kind. Retrying")]
+    NotYet,
 }
 
-impl FencingMode {
-    const ALL: [FencingMode; 4] =
-        [FencingMode::Off, FencingMode::Enabling, FencingMode::On, FencingMode::Disabling];
-
-    /// Returns the name of the state, as used in API responses.
-    pub fn name(self) -> &'static str {
-        match self {
-            FencingMode::Off => "off",
-            FencingMode::Enabling => "begins",
-            FencingMode::On => "on",
-            FencingMode::Disabling => "ends",
-        }
-    }
+/// The stored kinds, and the changes in flight.
+#[derive(Default)]
+struct State {
+    kinds: StorageKinds,
+    /// The storages whose kind is about to change. They admit only datanodes that fence, and allow no write past a lease.
+    changing: HashSet<String>,
+    /// While the switch of release 0.1.4 is being replaced: the storages that get a record. No other allows such writes.
+    inherited: Option<HashSet<String>>,
+    /// The storages that wait for a change, and which the periodic review therefore covers.
+    pending: HashSet<String>,
+    /// The storages for which an operator has vouched in this term.
+    vouched: HashSet<String>,
+    /// Whether changes wait because a replica of release 0.1.4 may still lead.
+    awaits_upgrade: bool,
 }
 
-/// The current fencing state and the revision of its stored record.
+/// The requests for the next review.
+#[derive(Default)]
+struct Requests {
+    /// Number of reviews that have begun.
+    begun: u64,
+    /// The storages that a datanode which does not fence wants to join.
+    wanted: BTreeSet<String>,
+}
+
+/// The kinds of the storages.
 pub struct Fencing {
-    state: AtomicU8,
-    /// Mod revision of the fencing record. 0 if there is none.
-    revision: AtomicI64,
-    /// Whether a write of the fencing record is in flight.
-    changing: AtomicBool,
-    /// The stored record. Its exempt storages are sorted.
-    record: RwLock<FencingRecord>,
-    /// The storage whose exemption is about to end. It admits no datanode that does not fence.
-    closing: RwLock<Option<String>>,
+    state: RwLock<State>,
+    /// Held from the check of a change until the end of its write.
+    writing: tokio::sync::Mutex<()>,
+    requests: Mutex<Requests>,
+    requested: Notify,
+    /// The number of the last review that has succeeded.
+    reviewed: watch::Sender<u64>,
     term: TermHandles,
     nodes: Arc<NodeTable>,
     recovery: Arc<Recovery>,
 }
 
 impl Fencing {
-    /// Restores the fencing state from the record that an earlier term stored.
+    /// Begins with the kinds that earlier terms have stored.
     pub(crate) fn new(
         term: &TermHandles,
         nodes: &Arc<NodeTable>,
         recovery: &Arc<Recovery>,
-        record: Option<&Versioned<FencingRecord>>,
+        kinds: StorageKinds,
     ) -> Fencing {
-        let fencing = Fencing {
-            state: AtomicU8::default(),
-            revision: AtomicI64::default(),
-            changing: AtomicBool::default(),
-            record: RwLock::default(),
-            closing: RwLock::default(),
+        Fencing {
+            state: RwLock::new(State { kinds, ..State::default() }),
+            writing: tokio::sync::Mutex::default(),
+            requests: Mutex::default(),
+            requested: Notify::new(),
+            reviewed: watch::Sender::new(0),
             term: term.clone(),
             nodes: Arc::clone(nodes),
             recovery: Arc::clone(recovery),
-        };
-        if let Some(Versioned { value, revision }) = record {
-            fencing.set_stored(Some(value.clone()), *revision);
         }
-        fencing
     }
 
-    /// Returns the current fencing state.
-    pub fn state(&self) -> FencingMode {
-        let at = usize::from(self.state.load(Ordering::Acquire));
-        FencingMode::ALL.get(at).copied().unwrap_or(FencingMode::Off)
+    /// Returns whether any storage fences.
+    pub fn has_any(&self) -> bool {
+        self.state.read().kinds.has_any()
     }
 
-    /// Returns whether a region's old writer is fenced off as soon as another datanode opens the region, unless its
-    /// storage is exempt.
-    pub fn is_relied_on(&self) -> bool {
-        matches!(self.state(), FencingMode::On | FencingMode::Disabling)
+    /// Returns whether no storage fences, or is about to.
+    pub(crate) fn admits_all(&self) -> bool {
+        let state = self.state.read();
+        !state.kinds.has_any() && state.changing.is_empty()
     }
 
-    /// Like [`Fencing::is_relied_on`], for one storage.
-    pub fn is_relied_on_for(&self, storage: &str) -> bool {
-        self.is_relied_on() && exemption::applies(self.is_exempt(storage))
+    /// Returns whether the node's storage rejects its writes as soon as another process opens the region.
+    pub fn is_storage_fenced(&self, node: &Node) -> bool {
+        let stored = self.state.read().kinds.get(original_storage(node.storage.id()));
+        storage_kind::is_fenced(
+            stored.is_some(),
+            stored.is_some_and(|it| it.is_inherited),
+            node.process.fences(),
+        )
     }
 
-    /// Returns whether the datanodes of a storage may write past their leases.
-    pub fn allows_writes_past_lease(&self, storage: &str) -> bool {
-        self.state() == FencingMode::On && exemption::applies(self.is_exempt(storage))
+    /// Returns whether no running process of the storages that `is_wanted` selects depends on its lease. Walks the datanodes.
+    pub fn needs_no_leases(&self, is_wanted: impl Fn(&str) -> bool) -> bool {
+        self.has_any()
+            && self
+                .nodes
+                .datanodes()
+                .all(|node| !is_wanted(node.storage.id()) || node.is_dead() || self.is_storage_fenced(&node))
     }
 
-    /// Returns whether a storage, or the one that it is a copy of, keeps the lease rules in fencing mode.
-    pub fn is_exempt(&self, storage: &str) -> bool {
-        let exempt = &self.record.read().exempt_storages;
-        !exempt.is_empty() && exempt.binary_search_by_key(&original_storage(storage), String::as_str).is_ok()
+    /// Returns whether the node's process may write past its leases.
+    pub fn allows_writes_past_lease(&self, node: &Node) -> bool {
+        let (state, storage) = (self.state.read(), original_storage(node.storage.id()));
+        node.process.fences() == Some(true)
+            && state.kinds.get(storage).is_some()
+            && !state.changing.contains(storage)
+            && state.inherited.as_ref().is_none_or(|inherited| inherited.contains(storage))
     }
 
-    /// Returns the ids of the exempt storages, sorted.
-    pub fn exempt_storages(&self) -> Vec<String> {
-        self.record.read().exempt_storages.clone()
-    }
-
-    /// Returns whether a datanode is admitted only if it fences, or its storage is exempt.
-    pub fn is_required(&self) -> bool {
-        self.state() != FencingMode::Off
-    }
-
-    /// Returns the mod revision of the fencing record, or 0 if there is none.
-    pub fn revision(&self) -> i64 {
-        self.revision.load(Ordering::Acquire)
-    }
-
-    /// Marks a write of the fencing record as in flight. Returns `false` if one already is.
-    pub fn begin_change(&self) -> bool {
-        !self.changing.swap(true, Ordering::AcqRel)
-    }
-
-    /// Sets the fencing state in memory only. Used before the record is written, or after that write failed.
-    pub fn set(&self, state: FencingMode) {
-        self.state.store(state as u8, Ordering::Release);
-    }
-
-    /// Sets the fencing state after the record was written at `revision`, or deleted.
-    pub fn set_stored(&self, record: Option<FencingRecord>, revision: i64) {
-        self.revision.store(revision, Ordering::Release);
-        // No reader may see the mode in effect without its exemptions.
-        let Some(mut record) = record else {
-            self.set(FencingMode::Off);
-            *self.record.write() = FencingRecord::default();
-            return;
-        };
-        let state = if record.ends { FencingMode::Disabling } else { FencingMode::On };
-        record.exempt_storages.sort_unstable();
-        *self.record.write() = record;
-        self.set(state);
-    }
-
-    /// Marks the write of the fencing record as finished, whether or not it succeeded.
-    pub fn end_change(&self) {
-        self.changing.store(false, Ordering::Release);
+    /// Checks that a storage admits a process that does not fence. `raises_epochs` tells whether the process still rejects
+    /// older writers: release 0.1.4 has admitted those, and they keep the lease rules.
+    ///
+    /// # Errors
+    /// The process must be refused.
+    pub fn check_unfenced(&self, storage: &str, raises_epochs: bool) -> Result<(), NotAdmitted> {
+        let (state, storage) = (self.state.read(), original_storage(storage));
+        match state.kinds.get(storage) {
+            Some(stored) if stored.is_inherited && raises_epochs => Ok(()),
+            _ if state.changing.contains(storage) => Err(NotAdmitted::NotYet),
+            Some(_) => Err(NotAdmitted::StorageFences(storage.to_owned())),
+            None => Ok(()),
+        }
     }
 
     /// Returns whether a node gets only the leases that are still valid, because another process may hold its keys under
@@ -181,20 +161,15 @@ impl Fencing {
             && Rule::LostTermsHoldGrants.is_enabled()
     }
 
-    /// Returns whether an open on this node shuts out earlier writers, with or without fencing mode.
+    /// Returns whether an open on this node shuts out earlier writers, even if its storage uses leases.
     pub fn can_fence(&self, node: &Node) -> bool {
         self.is_storage_fenced(node) || node.process.declares_fencing()
     }
 
-    /// Returns whether a writer of the node's regions may outlast the leases that the leader knows of. That is so in fencing
-    /// mode, and during a hold from which the storage is exempt. A node that has not reconnected may have such a storage.
+    /// Returns whether a writer of the node's regions may outlast the leases that the leader knows of. That is so on a
+    /// storage that fences, and during a hold that spares the node. A node that has not reconnected may be such a one.
     pub(crate) fn must_fence_drops(&self, node: &Node, now: BootTime) -> bool {
         let may_fence = self.can_fence(node) || !node.liveness.is_seen();
         self.is_storage_fenced(node) || (may_fence && self.term.leadership.hold().is_open(now))
-    }
-
-    /// Returns whether the node's storage rejects its writes as soon as another process opens the region.
-    pub fn is_storage_fenced(&self, node: &Node) -> bool {
-        self.is_relied_on_for(node.storage.id()) && !node.storage.reported_id().is_empty()
     }
 }

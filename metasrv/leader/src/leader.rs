@@ -8,10 +8,9 @@ use metasrv_base::metrics::Metrics;
 use metasrv_core::follower::MAX_FOLLOWERS;
 use metasrv_core::id::{NodeKey, RegionId};
 use metasrv_core::time::{BootTime, Clock};
-use metasrv_proto::admin::FencingRecord;
 use metasrv_store::mirror::region_index::RegionIndex;
-use metasrv_store::schema::record::Versioned;
 use metasrv_store::schema::region::Region;
+use metasrv_store::schema::storage_kinds::StorageKinds;
 
 use crate::channels::LoopHandle;
 use crate::crash_loops::CrashLoops;
@@ -41,10 +40,10 @@ pub struct UnreadableRecord {
 }
 
 /// The stored state with which the parts begin a term.
-pub(crate) struct Inheritance<'a> {
+pub(crate) struct Inheritance {
     pub nodes: DashMap<NodeKey, Box<Node>>,
     pub region_index: RegionIndex,
-    pub fencing: Option<&'a Versioned<FencingRecord>>,
+    pub fencing: StorageKinds,
     pub placements: PlacementTable,
     pub counter: RegionIdCounter,
     pub unnamed_storage: Option<String>,
@@ -74,7 +73,7 @@ pub struct Leader {
 
 impl Leader {
     /// Builds the parts from the bottom up, from the state that earlier terms stored.
-    pub(crate) fn new(term: TermHandles, stored: Inheritance<'_>, adaptive_lease: bool) -> Leader {
+    pub(crate) fn new(term: TermHandles, stored: Inheritance, adaptive_lease: bool) -> Leader {
         let (nodes, lease_key) =
             NodeTable::new(&term, stored.nodes, stored.region_index, stored.unnamed_storage);
         let nodes = Arc::new(nodes);
@@ -120,7 +119,7 @@ impl Leader {
         nodes: &NodeTable,
         /// The recent exits of sidecars' applications.
         crash_loops: &CrashLoops,
-        /// The state of fencing mode.
+        /// The kinds of the storages.
         fencing: &Fencing,
         /// The followers of the regions.
         followers: &Followers,
@@ -204,7 +203,7 @@ impl Leader {
         match (responds, evidence.after_exit()) {
             _ if node.health.is_port_unreachable() => "unreachable",
             (_, Some(PortAfterExit::Open)) => "proxied",
-            _ if !self.fencing.is_relied_on_for(node.storage.id()) => "fencing_off",
+            _ if !self.fencing.is_storage_fenced(node) => "fencing_off",
             (None, _) => "unknown",
             (Some(false), _) => "silent",
             (Some(true), Some(PortAfterExit::Closed)) => "verified",

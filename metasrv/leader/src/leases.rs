@@ -197,9 +197,8 @@ impl Leases {
         let Decision { renew: renewed, open, close: closeable, .. } = decision;
         let to_open =
             entry.regions.plan_openings(open, self.nodes.heartbeat_interval().saturating_mul(3), now);
-        // This runs under the node's lock, so that `fencing off` sees every response that allows such writes.
-        let until_refused = self.fencing.allows_writes_past_lease(entry.storage.id());
-        entry.process.allow_past_lease(&self.key, until_refused);
+        // This runs under the node's lock, so that a return to leases sees every response that allows such writes.
+        let until_refused = self.fencing.allows_writes_past_lease(entry);
         let (lease, storage_changed) =
             (self.term.leadership.lease_lengths().granted(), entry.storage.info().is_changed);
         ListGrant { renewed, closeable, to_open, lease, until_refused, storage_changed }

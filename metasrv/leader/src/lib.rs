@@ -42,7 +42,7 @@ pub use channels::{
     call,
 };
 pub use crash_loops::{Crash, CrashLoops};
-pub use fencing::{Fencing, FencingMode, FencingPlan, NotAdmitted};
+pub use fencing::{Fencing, NotAdmitted};
 pub use followers::{
     FollowerReply, FollowerSelection, Followers, Placement, PlacementChange, PlacementTable,
 };

@@ -13,7 +13,6 @@ mod loads;
 mod locked;
 mod names;
 mod node;
-mod past_lease;
 mod port;
 mod process;
 mod readiness;

@@ -130,7 +130,7 @@ impl Opener {
     /// belongs to another epoch.
     pub fn opening_targets(&self, node: &Node, regions: &[Reported]) -> Vec<RegionTarget> {
         let storage: &str = node.storage.id();
-        let may_waive_lease = self.fencing.allows_writes_past_lease(storage);
+        let may_waive_lease = self.fencing.allows_writes_past_lease(node);
         let (quarantine, now) = (self.quarantine.suspects(), self.term.now());
         let target = |wanted: &Reported| {
             if quarantine.delays_open(node, wanted.region, now) || node.regions.awaits_drop(wanted.region) {

@@ -167,7 +167,7 @@ impl Pacing {
 
     /// Records that `nodes` datanodes are not lost, of which `holders` have regions, and adapts the pace.
     pub fn set_fleet_size(&self, nodes: usize, holders: usize) {
-        let fleet = Fleet::new(nodes, holders, self.fencing.is_relied_on());
+        let fleet = Fleet::new(nodes, holders, self.fencing.has_any());
         let before = *self.lane_pace.read();
         let pace = match self.is_shedding() {
             true => Pace::Paused,
@@ -197,7 +197,7 @@ impl Pacing {
     }
 
     /// Returns the interval for a datanode that keeps the first one for the whole stream. It fits the budget even
-    /// if fencing mode is switched on and all datanodes get regions.
+    /// if a storage starts to fence and all datanodes get regions.
     pub fn fixed_lane_interval(&self) -> Option<Duration> {
         let (nodes, heartbeat) =
             (self.live_datanodes.load(Ordering::Relaxed), self.nodes.heartbeat_interval());

@@ -79,7 +79,7 @@ impl Recovery {
     }
 
     /// Returns whether a region of this node waits for an operator. The node must close it: a copy from before the restore
-    /// serves reads without a lease, and in fencing mode also writes.
+    /// serves reads without a lease, and on a storage that fences also writes.
     pub(crate) fn is_held(&self, node: &Node, region: RegionId) -> bool {
         node.regions.get(&region).is_some_and(|route| route.awaits_recovery())
             && self.status().held.contains_key(&region)

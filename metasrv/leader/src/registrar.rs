@@ -143,13 +143,6 @@ impl Registrar {
                 RegistrarRequest::RenameStorage { node, process, storage } => {
                     result = result.and(self.rename_storage(&node, process, storage).await);
                 }
-                RegistrarRequest::Exempt { storage, done } => {
-                    result = result.and(self.fencing.exempt(storage).await);
-                    drop(done);
-                }
-                RegistrarRequest::EndExemption(storage) => {
-                    result = result.and(self.fencing.end_exemption(storage).await)
-                }
                 RegistrarRequest::Record(mut pending) => {
                     let (storage, instance) = (&pending.record.storage, &pending.record.storage_instance);
                     // Copy detection considers only recorded processes. Defer a process whose storage may be
@@ -252,6 +245,7 @@ impl Registrar {
         if records.is_empty() {
             return Ok(());
         }
+        self.fencing.record_lost_writers(&Vec::from_iter(records.iter().map(|pending| pending.node))).await?;
         let mut writes = Vec::with_capacity(records.len());
         for PendingProcess { node, record, .. } in &mut records {
             let entry = self.nodes.get(node);
@@ -343,6 +337,7 @@ impl Registrar {
         let mut record = NodeRecord {
             addr: entry.labels.addr().to_owned(),
             directory_lock: entry.process.directory_lock().cloned(),
+            fences: entry.process.fences(),
             ..entry.storage.add_to(self.new_record(process))
         };
         change(&mut record);

@@ -135,7 +135,7 @@ impl Reports {
             entry.regions.record_disconnect();
             self.nodes.save_states(node, &mut entry);
         }
-        if self.fencing.is_relied_on() {
+        if self.fencing.has_any() {
             // Wake the control loop so that it probes the node's port immediately.
             self.term.control.wake();
         }

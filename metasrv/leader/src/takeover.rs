@@ -7,7 +7,6 @@
 mod begin;
 mod candidate;
 mod doubt;
-mod initial_fencing;
 mod load;
 mod unreadable_records;
 
@@ -156,7 +155,7 @@ impl PreparedTerm {
         let stored = Inheritance {
             nodes,
             region_index,
-            fencing: agenda.fencing.as_ref(),
+            fencing: std::mem::take(&mut agenda.fencing),
             placements: std::mem::take(&mut agenda.placements),
             counter: sequence,
             unnamed_storage: candidate.unnamed_storage,
@@ -191,8 +190,8 @@ impl PreparedTerm {
         tasks.spawn(async move { recording.writer().record_lease_lengths().await });
         tasks.spawn(async move { registering.registrar().run(requests).await });
         tasks.spawn(async move { holding.leases().run_hold(&mailbox).await });
-        let (settling, publishing) = (Arc::clone(&leader), Arc::clone(&leader));
-        let finishing = Arc::clone(&leader);
+        let [settling, publishing, finishing, reviewing] = [(); 4].map(|()| Arc::clone(&leader));
+        tasks.spawn(async move { reviewing.fencing().run().await });
         tasks.spawn(async move { finishing.keyspaces().clean_up_keyspaces().await });
         let (watching, mailbox) = (Arc::clone(&leader), Arc::clone(&candidate.mailbox));
         tasks.spawn(async move { watching.keyspaces().watch_drops(watching.opener(), &mailbox).await });

@@ -90,7 +90,6 @@ pub fn grant(
 pub enum Detail<'a> {
     Info(NodeInfo),
     Storage(&'a str),
-    WritesPastLease(bool),
     NoRanges,
     HotKeysWithEmptyCache,
     Route(RegionId, Epoch, i64),
@@ -102,9 +101,8 @@ pub fn report(leader: &Leader, id: u64, detail: Detail<'_>) {
     match detail {
         Detail::Info(info) => _ = node.labels.record_info(&info),
         Detail::Storage(id) => node.rename_storage(id.into()),
-        Detail::WritesPastLease(is_on) => node.process.report_past_lease(is_on),
         Detail::NoRanges => {
-            node.process.declare(Abilities { supports_ranges: false, ..node.process.abilities() }, None)
+            node.process.declare(Abilities { supports_ranges: false, ..node.process.abilities() }, false)
         }
         Detail::HotKeysWithEmptyCache => _ = [false, true].map(|is_able| node.load.declare_hot_keys(is_able)),
         Detail::Route(region, epoch, revision) => node.regions.adopt_external(region, (epoch, revision)),

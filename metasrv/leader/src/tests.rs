@@ -4,7 +4,6 @@
 mod dropped;
 mod expected;
 mod inherited;
-mod initial_fencing;
 mod installation;
 mod mirror;
 mod opening;

@@ -345,7 +345,7 @@ impl Chronicle {
         }
         let told = match self.writable.was_complete {
             false => Some(format!("every region is writable ({writable} of {regions})")),
-            // Only the writer can measure the pause: in fencing mode, writes continue without a leader.
+            // Only the writer can measure the pause: on a storage that fences, writes continue without a leader.
             true if self.writable.missed >= FAILURE_THRESHOLD => {
                 Some(format!("{} reports every region writable again ({writable} of {regions})", leader.name))
             }

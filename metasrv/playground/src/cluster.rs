@@ -78,7 +78,6 @@ impl Cluster {
     pub fn plan(
         programs: &Programs,
         size: PlaygroundSize,
-        fencing: bool,
         data: &Path,
         certificates: Option<&Certificates>,
     ) -> Result<Cluster, String> {
@@ -95,7 +94,7 @@ impl Cluster {
             None => vec!["--embedded".to_owned(), cluster.directory("m1")],
         };
         for index in 1..=size.replicas {
-            cluster.plan_replica(format!("m{index}"), fencing, &store)?;
+            cluster.plan_replica(format!("m{index}"), &store)?;
         }
         for _ in 0..size.datanodes {
             cluster.plan_datanode()?;
@@ -116,14 +115,13 @@ impl Cluster {
         Ok(store)
     }
 
-    fn plan_replica(&mut self, name: String, fencing: bool, store: &[String]) -> Result<(), String> {
+    fn plan_replica(&mut self, name: String, store: &[String]) -> Result<(), String> {
         let (grpc, http) = (self.ports.take()?, self.ports.take()?);
         let mut arguments = vec!["serve".to_owned()];
         arguments.extend(flags(&[
             ("--name", name.clone()),
             ("--grpc-addr", format!("127.0.0.1:{grpc}")),
             ("--http-addr", format!("127.0.0.1:{http}")),
-            ("--initial-fencing", if fencing { "on" } else { "off" }.to_owned()),
             ("--balance-delay", metasrv_settings::value::format_duration(BALANCE_DELAY)),
             ("--sharding-round", metasrv_settings::value::format_duration(PLANNER_ROUND)),
         ]));
@@ -432,8 +430,7 @@ mod tests {
 
     fn planned(etcd: Option<PathBuf>, replicas: u16) -> Cluster {
         let programs = Programs { metasrv: "/bin/metasrv".into(), datanode: "/bin/datanode".into(), etcd };
-        Cluster::plan(&programs, PlaygroundSize { replicas, datanodes: 2 }, true, Path::new("/data"), None)
-            .unwrap()
+        Cluster::plan(&programs, PlaygroundSize { replicas, datanodes: 2 }, Path::new("/data"), None).unwrap()
     }
 
     fn names(cluster: &Cluster) -> Vec<&str> {
@@ -447,7 +444,6 @@ mod tests {
         let etcd = format!("http://{}", cluster.children[0].addr());
         let m3 = cluster.children[3].recipe.arguments.join(" ");
         assert!(m3.starts_with("serve --name m3 --grpc-addr 127.0.0.1:"), "{m3}");
-        assert!(m3.contains(" --initial-fencing on "), "{m3}");
         assert!(m3.ends_with(&format!("--etcd-endpoints {etcd}")), "{m3}");
         let d2 = cluster.children[5].recipe.arguments.join(" ");
         let addrs = cluster.metasrv_addrs().join(",");
@@ -464,7 +460,7 @@ mod tests {
         };
         let size = PlaygroundSize { replicas: 1, datanodes: 2 };
         let certificates = Certificates::from_directory(Path::new("/c"));
-        let cluster = Cluster::plan(&programs, size, true, Path::new("/data"), Some(&certificates)).unwrap();
+        let cluster = Cluster::plan(&programs, size, Path::new("/data"), Some(&certificates)).unwrap();
         let line = |at: usize| cluster.children[at].recipe.arguments.join(" ");
         assert!(line(0).contains("--listen-client-urls=https://") && line(0).contains("--client-cert-auth"));
         assert!(line(1).contains("--etcd-endpoints https://"), "{}", line(1));

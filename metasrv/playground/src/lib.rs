@@ -10,7 +10,6 @@ mod child;
 mod chronicle;
 mod cluster;
 mod control;
-mod fencing;
 mod hints;
 mod output;
 mod page;
@@ -58,7 +57,7 @@ enum Command {
     ///
     /// The tour kills the leader, a datanode and etcd. It also adds a datanode and splits a region. The tour
     /// takes about a minute, and exits with code 1 if an acknowledged write is lost.
-    #[command(after_help = "Example:\n  metasrv playground tour --fencing off")]
+    #[command(after_help = "Example:\n  metasrv playground tour --tls")]
     #[command(mut_arg("limit", |limit| limit.help("Not accepted by the tour, which exits after its last step")))]
     Tour(RunArguments),
     /// Run a program as a child process that dies with the playground
@@ -82,10 +81,6 @@ struct RunArguments {
     /// Run a single replica that keeps its metadata in a local file instead of etcd
     #[arg(long, conflicts_with = "replicas")]
     embedded: bool,
-    /// Start with fencing mode on or off. With off, failovers wait for leases to expire [default: on if --dir
-    /// is on a local file system]
-    #[arg(long, value_name = "on|off", value_parser = parse_switch)]
-    fencing: Option<bool>,
     /// Use mutual TLS on every connection
     #[arg(long)]
     tls: bool,
@@ -160,17 +155,12 @@ fn options(run: RunArguments) -> Options {
         size: PlaygroundSize { replicas: run.replicas, datanodes: run.datanodes },
         regions: run.regions,
         store: if run.embedded { RequestedStore::Embedded } else { RequestedStore::Etcd(run.etcd) },
-        fencing: run.fencing,
         tls: run.tls,
         limit: run.limit,
         tour: false,
         data: if run.keep { DataRetention::Kept } else { DataRetention::Removed },
         dir: run.place.dir,
     }
-}
-
-fn parse_switch(text: &str) -> Result<bool, String> {
-    value::boolean(text).map_err(|_| "must be on or off".to_owned())
 }
 
 /// Prints the error to stderr and returns the failure exit code.
@@ -201,8 +191,6 @@ mod tests {
         let options = options(parse("").unwrap().run);
         assert_eq!((options.size.replicas, options.size.datanodes, options.regions), (3, 3, 12));
         assert_eq!(options.limit, None);
-        assert_eq!(options.fencing, None);
-        assert_eq!(super::options(parse("--fencing off").unwrap().run).fencing, Some(false));
         assert_eq!(options.data, DataRetention::Removed);
         let embedded = super::options(parse("--embedded --for 20s --keep").unwrap().run);
         assert_eq!(embedded.store, RequestedStore::Embedded);

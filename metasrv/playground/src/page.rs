@@ -22,7 +22,7 @@ const FAULT_WINDOW: Duration = Duration::from_secs(8);
 const SUGGESTIONS: [&str; 5] = [
     "Kill the leader. A standby takes over, and writes continue",
     "Kill a datanode. Its regions move to the others",
-    "Kill etcd. In fencing mode, writes continue without a leader",
+    "Kill etcd. Writes continue without a leader",
     "Start the killed processes again. The leader refills the datanode",
     "Open the keyspace to find its hottest key",
 ];

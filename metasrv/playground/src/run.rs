@@ -20,7 +20,6 @@ use super::child::{Child, ChildChange, ChildKind};
 use super::chronicle::{Chronicle, format_seconds};
 use super::cluster::{Cluster, ETCD_INSTALL_HINT, PlaygroundSize, Programs, RequestedStore};
 use super::control::{Answer, PendingControlRequest, Request};
-use super::fencing::FencingMode;
 use super::hints::{ClusterCommands, Hints};
 use super::output::Output;
 use super::page::ConsoleSection;
@@ -32,6 +31,12 @@ use super::tour::{Summary, Tour, TourMessage, TourSetup};
 use super::watch::Observation;
 use super::writer::{Workload, WriterStats};
 use super::{control, screen, watch, writer};
+
+/// The lines that tell the user why the storage does not fence.
+const LEASES_NOTICE: [&str; 2] = [
+    "The storage uses leases, because the directory is not on a known local file system.",
+    "For faster failovers, pass --dir with a directory on ext4, xfs or tmpfs.",
+];
 
 /// Interval at which the main loop polls the child processes.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
@@ -54,8 +59,6 @@ pub struct Options {
     pub regions: u32,
     /// The metadata store that the replicas use.
     pub store: RequestedStore,
-    /// Whether the cluster starts with fencing mode on. `None` turns it on if the data directory allows it.
-    pub fencing: Option<bool>,
     /// Whether every connection uses mutual TLS.
     pub tls: bool,
     /// How long to run after startup has finished. `None` runs until a signal arrives.
@@ -112,13 +115,14 @@ async fn run_cluster(
     home: &mut PlaygroundHome,
     signals: &mut Signals,
 ) -> Result<(), String> {
-    let mode = FencingMode::choose(options.fencing, &home.data)?;
-    let fencing = mode == FencingMode::On;
+    // The datanodes keep their regions in this directory, which fences only on a local file system.
+    let magic = rustix::fs::statfs(&home.data).ok().and_then(|stats| u64::try_from(stats.f_type).ok());
+    let fencing = magic.is_some_and(metasrv_core::file_system::is_local);
     let certificates = match options.tls {
         true => Some(Certificates::generate(&home.data, size.max_datanodes())?),
         false => None,
     };
-    let cluster = Cluster::plan(programs, size, fencing, &home.data, certificates.as_ref())?;
+    let cluster = Cluster::plan(programs, size, &home.data, certificates.as_ref())?;
     let client = watch::client(cluster.metasrv_addrs(), certificates.as_ref())?;
     let (seen_sender, seen) = watching::channel(Observation::default());
     let (asked_sender, asked) = mpsc::channel(QUEUE_CAPACITY);
@@ -184,7 +188,7 @@ async fn run_cluster(
             .print_line("etcd is not in PATH, so the playground runs one replica with an embedded store.");
         playground.output.print_line(ETCD_INSTALL_HINT);
     }
-    for line in mode.notice() {
+    for line in LEASES_NOTICE.iter().filter(|_| !fencing) {
         playground.output.print_line(line);
     }
     let ended = playground.run_loop(seen, asked, tour, signals).await;
@@ -432,8 +436,6 @@ impl Playground {
         let mut lines = vec![format!("Stopped after {}: {why}.", format_seconds(self.elapsed()))];
         let writes = *self.tally.borrow();
         if let Ok(PlaygroundExit::TourFinished(summary)) = ended {
-            let other_tour = if summary.fencing { "tour --fencing off" } else { "tour --fencing on" };
-            lines.push(format!("To compare the modes, run: {}", self.hints.command(other_tour)));
             lines.push(format!("To inject faults yourself, run: {}", self.hints.playground()));
             lines.extend(
                 [vec![String::new()], summary.lines(), vec![String::new(), writes.to_string()]].concat(),

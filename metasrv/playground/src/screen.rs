@@ -53,7 +53,7 @@ pub struct Snapshot {
     pub doing: String,
     /// Name and term of the leader, if any.
     pub leader: Option<(String, u64)>,
-    /// Whether fencing mode is on. `None` if there is no leader to report that.
+    /// Whether the storage fences. `None` if there is no leader to report that.
     pub fencing: Option<bool>,
     /// Heartbeats that the leader handles per second.
     pub heartbeats: Option<f64>,
@@ -248,8 +248,8 @@ fn stats_line(snapshot: &Snapshot, paint: &Painter) -> String {
         None => regions(snapshot),
     };
     let fencing = match snapshot.fencing {
-        Some(true) => "fencing mode on  ",
-        Some(false) => "fencing mode off  ",
+        Some(true) => "storage fences  ",
+        Some(false) => "storage uses leases  ",
         None => "",
     };
     format!("{leader}  {regions}  {fencing}{}", heartbeats(snapshot))

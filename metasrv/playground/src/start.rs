@@ -145,7 +145,7 @@ mod tests {
         let programs = Programs { metasrv: "/bin/true".into(), datanode: "/bin/true".into(), etcd: None };
         let data = tempfile::tempdir().unwrap();
         let mut cluster =
-            Cluster::plan(&programs, PlaygroundSize { replicas: 1, datanodes: 1 }, true, data.path(), None)
+            Cluster::plan(&programs, PlaygroundSize { replicas: 1, datanodes: 1 }, data.path(), None)
                 .unwrap();
         assert!(Path::new("/bin/true").exists(), "it stands for every program");
         let client = watch::client(cluster.metasrv_addrs(), None).unwrap();

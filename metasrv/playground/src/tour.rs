@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use metasrv_base::format::format_count;
 use metasrv_client::{ClientError, MetaClient};
-use metasrv_proto::admin::{FencingRequest, SplitRequest, SplitResponse};
+use metasrv_proto::admin::{SplitRequest, SplitResponse};
 use metasrv_proto::key_text::format_bound;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
@@ -30,7 +30,7 @@ const READING_TIME: Duration = Duration::from_millis(1_500);
 /// Time for which the writer keeps running after each step, before all keys are read back.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 
-/// Duration of the outage of etcd. Longer than a region lease, so that only fencing mode keeps writes going.
+/// Duration of the outage of etcd. Longer than a region lease, so that only fencing keeps writes going.
 const ETCD_OUTAGE: Duration = Duration::from_secs(8);
 
 /// Maximum time for which the tour waits for a new datanode to get its full share of the regions. Thousands of
@@ -40,7 +40,7 @@ const FILL_TIME: Duration = Duration::from_secs(20);
 /// Maximum number of attempts to split a region. Together they outlast a migration many times over.
 const MAX_SPLIT_ATTEMPTS: u32 = 50;
 
-/// Interval at which the state of fencing mode is polled, and a refused split is retried.
+/// Interval at which a refused split is retried.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The steps of the tour, in order.
@@ -89,7 +89,7 @@ pub enum TourMessage {
 
 /// The properties of the cluster that decide which steps can run, and what to expect of them.
 pub struct TourSetup {
-    /// Whether fencing mode is on.
+    /// Whether the storage fences.
     pub fencing: bool,
     /// Number of replicas.
     pub replicas: u16,
@@ -123,12 +123,12 @@ impl TourSetup {
             }
             (Step::KillLeader, _) => "A standby takes over. Writes do not pass through metasrv.".to_owned(),
             (Step::KillDatanode, true) => {
-                "Its regions move at once: in fencing mode the storage rejects the old writer, so the leader \
+                "Its regions move at once: the storage rejects the old writer, so the leader \
                  does not wait for a lease to expire."
                     .to_owned()
             }
             (Step::KillDatanode, false) => "Its regions move when its leases have expired.".to_owned(),
-            (Step::KillEtcd, true) => format!("{outage} In fencing mode, the datanodes keep writing."),
+            (Step::KillEtcd, true) => format!("{outage} The storage fences, so the datanodes keep writing."),
             (Step::KillEtcd, false) => format!("{outage} Writes stop when the leases expire."),
             (Step::AddDatanode, _) => format!(
                 "The leader fills the new datanode automatically. The playground shortens the balance delay \
@@ -164,12 +164,12 @@ impl Tour {
     /// # Errors
     /// Returns a message that names the step that failed or timed out.
     pub async fn run(mut self) -> Result<Summary, String> {
-        let mut summary = Summary::new(self.setup.fencing);
+        let mut summary = Summary::default();
         self.prepare().await?;
-        let mode = if self.setup.fencing { "on" } else { "off" };
+        let kind = if self.setup.fencing { "fences" } else { "uses leases" };
         let introduction = format!(
             "A client writes to every region, and reads back every acknowledged write. A pause is the longest \
-             time that one write waited. Fencing mode is {mode}."
+             time that one write waited. The storage {kind}."
         );
         self.send(TourMessage::Announcement("BASELINE: No fault".to_owned(), introduction)).await;
         let before = self.start_measurement();
@@ -189,19 +189,8 @@ impl Tour {
         Ok(summary)
     }
 
-    /// Waits until fencing mode is in effect and the writer has connected, so that no pause includes startup.
+    /// Waits until the writer has connected, so that no pause includes startup.
     async fn prepare(&mut self) -> Result<(), String> {
-        let operations = self.client.operations();
-        let confirmed = async {
-            let is_in_effect = async || {
-                let answer = operations.fencing(FencingRequest::default()).await;
-                answer.is_ok_and(|it| it.state == "on" && it.waits_for.is_empty())
-            };
-            while self.setup.fencing && !is_in_effect().await {
-                sleep(POLL_INTERVAL).await;
-            }
-        };
-        timeout(STEP_TIMEOUT, confirmed).await.map_err(|_| timed_out("fencing mode to come on"))?;
         let mut tally = self.tally.subscribe();
         let started = timeout(STEP_TIMEOUT, tally.wait_for(|tally| tally.acknowledged > 0)).await.is_ok();
         if !started {

@@ -73,7 +73,7 @@ pub struct ObservedLeader {
     pub regions: u64,
     /// Number of regions whose writer is neither missing nor in doubt.
     pub writable: u64,
-    /// Whether fencing mode is in effect.
+    /// Whether a storage fences.
     pub is_fencing: bool,
 }
 
@@ -109,7 +109,7 @@ impl Observation {
             term: status.term,
             heartbeats: status.heartbeats,
             regions: status.regions,
-            is_fencing: status.fencing.as_ref().is_some_and(|it| matches!(it.state.as_str(), "on" | "ends")),
+            is_fencing: status.fencing.as_ref().is_some_and(|it| it.fencing_storages > 0),
             writable: status.assessment.as_ref().map_or(0, |it| {
                 match it.regions_confirmed + it.regions_unconfirmed {
                     // All regions are still being opened.

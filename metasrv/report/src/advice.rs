@@ -265,10 +265,10 @@ mod tests {
 
     #[test]
     fn a_command_in_backticks_is_never_broken() {
-        let text = "To switch it on, run `metactl fencing on --reason x`. An odd ` is a word.";
+        let text = "To switch it on, run `metactl balance on --reason x`. An odd ` is a word.";
         for width in 1..80 {
             let lines = wrap(text, width);
-            assert!(lines.iter().any(|line| line.contains("`metactl fencing on --reason x`.")), "{lines:?}");
+            assert!(lines.iter().any(|line| line.contains("`metactl balance on --reason x`.")), "{lines:?}");
             assert!(lines.iter().all(|line| line.len() <= width || line.contains("metactl")), "{lines:?}");
         }
     }

@@ -1,95 +1,97 @@
-//! Describes whether fencing mode is on, and what switching it on would gain.
+//! Describes which storages fence, and which use leases.
 
-use std::time::Duration;
-
-use metasrv_proto::admin::FencingSummary;
+use metasrv_base::format::format_count;
+use metasrv_proto::admin::{FencingSummary, StorageKind};
 use serde::Serialize;
 
 use super::text::cell;
 
-/// The command that switches fencing mode on.
-pub const ENABLE_COMMAND: &str = "metactl fencing on";
-
-/// The state of fencing mode. The JSON field names are stable.
+/// The kinds of the storages. The JSON field names are stable.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[non_exhaustive]
 pub struct FencingRow {
-    /// The state of fencing mode: `off`, `begins` (being switched on), `on` or `ends` (being switched off).
-    pub state: String,
-    /// Whether fencing mode could be switched on: it is off, a storage fences, and no datanode prevents it.
-    pub available: bool,
-    /// An explanation of `state`, in full sentences. If `available` is true, the text gives the benefits of
-    /// switching fencing mode on.
+    /// Number of storages that fence. Their regions fail over at once, and are written while metasrv is down.
+    pub fencing_storages: u64,
+    /// Number of storages that use leases. Datanodes without a storage id count as one.
+    pub leased_storages: u64,
+    /// The storages with the most regions: up to 5 in `status`, and up to 1,000 in `fencing show`.
+    pub storages: Vec<StorageRow>,
+    /// The same in full sentences.
     pub text: String,
-    /// The command that switches fencing mode on. Null unless `available` is true.
-    pub command: Option<&'static str>,
+}
+
+/// The kind of one storage.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[non_exhaustive]
+pub struct StorageRow {
+    /// The storage's id. Empty for the datanodes that report none.
+    pub id: String,
+    /// `fences` or `leases`.
+    pub kind: &'static str,
+    /// Number of datanodes that have the storage.
+    pub datanodes: u64,
+    /// Number of regions of those datanodes.
+    pub regions: u64,
+    /// The reason for the kind.
+    pub why: String,
 }
 
 impl From<&FencingSummary> for FencingRow {
     fn from(summary: &FencingSummary) -> FencingRow {
-        let available = summary.state == "off" && summary.available;
-        let text = match summary.state.as_str() {
-            "off" if available => describe_gain(summary.lease_ms),
-            "off" => "Fencing mode needs a storage whose datanodes all fence.".to_owned(),
-            "on" if summary.exempt_storages > 0 => {
-                "Writes continue while metasrv or etcd is down, except on the storages that do not fence."
-                    .to_owned()
+        let FencingSummary { fencing_storages, leased_storages, .. } = *summary;
+        let mut sentences: Vec<String> = summary.storages.iter().map(describe).collect();
+        match (fencing_storages + leased_storages)
+            .saturating_sub(sentences.len().try_into().unwrap_or(u64::MAX))
+        {
+            // Only release 0.1.4 sets the state.
+            _ if !summary.state.is_empty() => {
+                sentences.push("Unknown until the leader is upgraded.".to_owned())
             }
-            "on" => "Writes continue while metasrv or etcd is down.".to_owned(),
-            "begins" => "Fencing mode is being switched on.".to_owned(),
-            "ends" => "Fencing mode is being switched off.".to_owned(),
-            _ => String::new(),
-        };
-        FencingRow {
-            state: summary.state.clone(),
-            available,
-            text,
-            command: available.then_some(ENABLE_COMMAND),
+            0 if sentences.is_empty() => sentences.push("No datanode has reported a storage.".to_owned()),
+            0 => {}
+            _ => sentences.push(format!(
+                "In all, {} of {} fence.",
+                fencing_storages,
+                format_count(fencing_storages + leased_storages, "storage")
+            )),
         }
+        let row = |it: &StorageKind| StorageRow {
+            id: it.id.clone(),
+            kind: if it.fences { "fences" } else { "leases" },
+            datanodes: it.datanodes,
+            regions: it.regions,
+            why: it.why.clone(),
+        };
+        let storages = summary.storages.iter().map(row).collect();
+        FencingRow { fencing_storages, leased_storages, storages, text: sentences.join(" ") }
     }
 }
 
-impl FencingRow {
-    /// Returns the state, its meaning and the command as one paragraph.
-    pub fn describe(&self) -> String {
-        let command = self.command.map_or_else(String::new, |it| format!(" To switch it on, run `{it}`."));
-        format!("{}. {}{command}", cell(&self.state), self.text)
+fn describe(storage: &StorageKind) -> String {
+    match (cell(&storage.id), storage.fences) {
+        _ if storage.id.is_empty() => "Datanodes without a storage id use leases.".to_owned(),
+        (id, true) => format!("Storage {id} fences: {}.", cell(&storage.why)),
+        (id, false) => format!("Storage {id} uses leases: {}.", cell(&storage.why)),
     }
-}
-
-/// Returns the sentences that explain what fencing mode would gain, for region leases of `lease_ms`.
-pub fn describe_gain(lease_ms: u64) -> String {
-    let lease = match lease_ms {
-        0 => "a whole lease".to_owned(),
-        ms => metasrv_settings::value::format_duration(Duration::from_millis(ms)),
-    };
-    format!(
-        "A storage fences. In fencing mode, the regions of its crashed datanodes would move at once \
-         instead of after {lease}, and writes would continue while metasrv or etcd is down."
-    )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn describe(state: &str, available: bool) -> String {
-        FencingRow::from(&FencingSummary {
-            state: state.to_owned(),
-            available,
-            lease_ms: 5_000,
-            exempt_storages: 0,
-        })
-        .describe()
-    }
-
     #[test]
-    fn the_gain_and_the_command_appear_only_if_the_mode_can_be_switched_on() {
-        let offer = describe("off", true);
-        assert!(offer.starts_with("off. ") && offer.contains("instead of after 5s"), "{offer}");
-        assert!(offer.ends_with("`metactl fencing on`."), "{offer}");
-        for other in [describe("off", false), describe("on", true), describe("ends", true)] {
-            assert!(!other.contains("would") && !other.contains("metactl"), "{other}");
-        }
+    fn each_listed_storage_has_its_kind_and_the_rest_is_counted() {
+        let storage = |id: &str, fences| StorageKind {
+            id: id.to_owned(),
+            fences,
+            why: "x".to_owned(),
+            ..Default::default()
+        };
+        let storages = vec![storage("a", true), storage("b", false)];
+        let mut summary =
+            FencingSummary { fencing_storages: 1, leased_storages: 1, storages, ..Default::default() };
+        assert_eq!(FencingRow::from(&summary).text, "Storage a fences: x. Storage b uses leases: x.");
+        summary.fencing_storages = 6;
+        assert!(FencingRow::from(&summary).text.ends_with("In all, 6 of 7 storages fence."));
     }
 }

@@ -241,8 +241,8 @@ fn headline<'a>(head: &'a Event, group: &[&Event]) -> (String, &'a str) {
         EventKind::ProcessEnded => format!("{nodes} exited"),
         EventKind::RecoveryStarted => "recovery from the storage started".to_owned(),
         EventKind::RecoveryFinished => "recovery from the storage finished".to_owned(),
-        EventKind::FencingOn => "fencing mode on".to_owned(),
-        EventKind::FencingOff => "fencing mode off".to_owned(),
+        EventKind::FencingOn => "storage fences".to_owned(),
+        EventKind::FencingOff => "storage uses leases".to_owned(),
         EventKind::FailoverResumed
             if why.strip_prefix("for ").is_some_and(|rest| rest.starts_with(char::is_numeric)) =>
         {

@@ -114,7 +114,7 @@ pub struct PortProbe {
     pub meaning: &'static str,
     /// A sentence on how to get faster failovers, if the operator can do something.
     pub advice: Option<&'static str>,
-    /// Whether the port keeps fencing mode from detecting a crash before the lease expires.
+    /// Whether the port keeps the leader from detecting a crash before the lease expires.
     pub slows_failover: bool,
 }
 
@@ -126,14 +126,13 @@ pub fn describe_port_probe(value: &str, is_sidecar: bool) -> Option<PortProbe> {
             "The sidecar reports its application's exit, so that failover is immediate. If the sidecar or its machine \
              dies, the failover waits for the lease.",
             Some(
-                "Fencing mode ends that wait only for sidecars with `--allow-overlap`, whose storage checks epochs or \
-                 whose owners may overlap.",
+                "`--allow-overlap` ends that wait. Pass it only if your storage checks epochs, or owners may overlap.",
             ),
         ),
         "fencing_off" => (
-            "Fencing mode does not apply to the datanode's storage, so a failover waits for the lease unless a \
+            "The datanode's storage uses leases, so a failover waits for the lease unless a \
              supervisor reports the exit.",
-            Some("`metactl fencing show` shows whether fencing mode can be switched on."),
+            Some("`metactl fencing show` tells why."),
         ),
         "responding" => (
             "The port responds. A crash is detected at once unless a proxy keeps the port open, which shows \

@@ -78,7 +78,7 @@ pub struct Overview {
     replicas: Vec<ReplicaRow>,
     /// The recommended fix for the current fault. Null if there is no fault.
     pub cure: Option<Cure>,
-    /// The state of fencing mode. Null if there is no leader.
+    /// The kinds of the storages. Null if there is no leader.
     pub fencing: Option<FencingRow>,
     /// Replicas that have left the leader election and have not been replaced.
     missing_replicas: Vec<MissingReplica>,

@@ -29,7 +29,7 @@ pub struct Bounds {
     pub terms: u8,
     /// Maximum number of migrations.
     pub migrations: u8,
-    /// Whether fencing mode is on: datanodes write until the storage rejects their epoch.
+    /// Whether the storage fences: datanodes write until the storage rejects their epoch.
     pub fences: bool,
 }
 

@@ -108,7 +108,7 @@ impl Node {
         self.writes_on().filter(|_| self.until > 0)
     }
 
-    /// Returns the epoch under which the datanode writes in fencing mode, even without a leader, until the storage
+    /// Returns the epoch under which the datanode writes on a storage that fences, even without a leader, until the storage
     /// rejects it.
     pub fn writes_on(&self) -> Option<u8> {
         self.open.filter(|(leads, epoch)| *leads && *epoch > self.stopped).map(|(_, epoch)| epoch)

@@ -200,7 +200,7 @@ fn look(model: &Migrations, world: &mut World, replica: u8, impatient: bool, los
         from: view(stage.from),
         to: view(stage.to()),
         replies: replies.collect(),
-        // The model tracks no leases in fencing mode, so the source may have a valid one at any time.
+        // The model tracks no leases on a storage that fences, so the source may have a valid one at any time.
         free_at: if model.bounds.fences && !impatient { NOW + units(1) } else { leader.free_at(stage.from) },
         has_room_for_gap: true,
         storage_refuses: model.bounds.fences,
@@ -304,7 +304,7 @@ fn hear(model: &Migrations, world: &mut World, node: u8, by: u8) -> Option<()> {
         }
     } else if !withholds(&stage) && !withholds(&sent) {
         let renews = held == Some(OpenRegion { role: HeldAs::Writer, epoch: Epoch(epoch.into()) });
-        // A new writer is told to open the region either by the migration or by this response. In fencing mode leases
+        // A new writer is told to open the region either by the migration or by this response. On a storage that fences leases
         // do not affect safety, so the model grants none.
         if renews && !model.bounds.fences {
             *leader.granted.get_mut(usize::from(node))? = Some(0);

@@ -24,9 +24,9 @@ pub struct World {
     pub replicas: [Replica; 2],
     /// The datanodes, each with one process.
     pub nodes: [Node; 2],
-    /// In fencing mode, the highest epoch under which the region was opened. The storage rejects lower ones.
+    /// On a storage that fences, the highest epoch under which the region was opened. The storage rejects lower ones.
     pub raised: u8,
-    /// In fencing mode, whether a leader gave up on the target after the new route was committed. A failover would
+    /// On a storage that fences, whether a leader gave up on the target after the new route was committed. A failover would
     /// follow, which this model does not include.
     pub target_failed: bool,
     /// The safety violation that a step has caused, if any.

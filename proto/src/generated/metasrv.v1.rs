@@ -982,7 +982,8 @@ pub struct RegionStorage {
     /// same `id` but different instances have separate copies of the data.
     #[prost(string, tag = "3")]
     pub instance: ::prost::alloc::string::String,
-    /// Whether the datanode can write past its leases while fencing is on.
+    /// Whether the datanode confirms its reads with the storage, and so can write past its leases. A storage fences only if
+    /// its datanodes declare both this and `fences`.
     #[prost(bool, optional, tag = "4")]
     pub writes_until_refused: ::core::option::Option<bool>,
     /// The storage's URL or path, for display. At most 1,024 bytes.
@@ -3132,6 +3133,9 @@ pub struct CandidateRecord {
     /// Whether this replica's version honors `FencingRecord.exempt_storages` when it leads.
     #[prost(bool, tag = "16")]
     pub knows_exemptions: bool,
+    /// Whether this replica's version honors `StorageRecord` when it leads.
+    #[prost(bool, tag = "17")]
+    pub knows_storage_kinds: bool,
 }
 /// The permanent record of one term. Written in the term's first fenced transaction, or in the transaction
 /// that ended the previous term.
@@ -3337,6 +3341,9 @@ pub struct NodeRecord {
     pub former_storage: ::prost::alloc::string::String,
     #[prost(string, tag = "11")]
     pub former_location: ::prost::alloc::string::String,
+    /// Whether the process has declared both `RegionStorage.fences` and `writes_until_refused`. Absent from release 0.1.4.
+    #[prost(bool, optional, tag = "12")]
+    pub fences: ::core::option::Option<bool>,
 }
 /// A node's last activity and reported attributes. Written asynchronously, so the record may lag.
 #[derive(Eq, Hash)]
@@ -3585,8 +3592,20 @@ pub struct NodeOrderRecord {
     #[prost(string, tag = "9")]
     pub actor: ::prost::alloc::string::String,
 }
-/// Records that fencing is on: metasrv relies on storages to reject older writers, so datanodes may write past
-/// their leases.
+/// Records that a storage fences, so that its datanodes may write past their leases.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StorageRecord {
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    /// Whether a process that may write past its lease was replaced or removed without proof of its end.
+    #[prost(bool, tag = "2")]
+    pub has_lost_writer: bool,
+    /// Whether the storage fences because of a `FencingRecord`. It then also admits datanodes that read by their leases.
+    #[prost(bool, tag = "3")]
+    pub is_inherited: bool,
+}
+/// The switch of release 0.1.4: all storages fence, apart from the listed ones. Later releases store this record in format 4, with
+/// which that release refuses to lead.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FencingRecord {
     /// Whether fencing is being switched off. It stays in effect until every datanode keeps to its leases again.
@@ -3598,9 +3617,12 @@ pub struct FencingRecord {
     pub at_ms: u64,
     #[prost(uint64, tag = "4")]
     pub term: u64,
-    /// Ids of the storages whose regions keep the lease rules. A record that has any is stored in format 3.
+    /// Ids of the storages whose regions keep the lease rules. Release 0.1.4 stores a record that has any in format 3.
     #[prost(string, repeated, tag = "5")]
     pub exempt_storages: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether the switch has no effect, because each storage that fences has a `StorageRecord`.
+    #[prost(bool, tag = "6")]
+    pub is_replaced: bool,
 }
 /// The operator settings that apply to all failovers.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4275,7 +4297,7 @@ pub struct GetStatusResponse {
     pub followers_wanted: u64,
     #[prost(uint64, tag = "23")]
     pub followers_warm: u64,
-    /// Whether fencing mode is on. Absent from a standby.
+    /// The kinds of the storages. Absent from a standby.
     #[prost(message, optional, tag = "24")]
     pub fencing: ::core::option::Option<FencingSummary>,
     /// From the leader: a region up to this id that has no route was dropped or merged. 0 after a restore or a
@@ -4298,21 +4320,43 @@ pub struct GetStatusResponse {
     #[prost(uint64, tag = "30")]
     pub term_age_ms: u64,
 }
-/// The state of fencing mode, in which the storage instead of the lease stops a former writer.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+/// The kinds of the storages.
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FencingSummary {
-    /// `off`, `begins` (being switched on), `on` or `ends` (being switched off).
+    /// Only release 0.1.4 sets these four fields, which describe its switch.
     #[prost(string, tag = "1")]
     pub state: ::prost::alloc::string::String,
-    /// In the state `off`: whether a storage fences, and nothing prevents the switch.
     #[prost(bool, tag = "2")]
     pub available: bool,
-    /// Duration of a region lease. Without fencing mode, a failover waits this long.
     #[prost(uint64, tag = "3")]
     pub lease_ms: u64,
-    /// Number of storages whose regions keep the lease rules in fencing mode.
     #[prost(uint32, tag = "4")]
     pub exempt_storages: u32,
+    /// Number of storages that fence.
+    #[prost(uint64, tag = "5")]
+    pub fencing_storages: u64,
+    /// Number of storages that use leases. Datanodes without a storage id count as one.
+    #[prost(uint64, tag = "6")]
+    pub leased_storages: u64,
+    /// The storages with the most regions.
+    #[prost(message, repeated, tag = "7")]
+    pub storages: ::prost::alloc::vec::Vec<StorageKind>,
+}
+/// Whether a storage fences or uses leases.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StorageKind {
+    /// Empty for the datanodes that report no storage id.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(bool, tag = "2")]
+    pub fences: bool,
+    /// The reason for the kind, as a phrase.
+    #[prost(string, tag = "3")]
+    pub why: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub datanodes: u64,
+    #[prost(uint64, tag = "5")]
+    pub regions: u64,
 }
 /// A problem that a replica has detected.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7595,29 +7639,30 @@ pub struct Finding {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FencingRequest {
-    /// Switches fencing on or off. If absent, the call only returns the current state.
+    /// The switch of release 0.1.4. A request that sets it is refused.
     #[prost(bool, optional, tag = "1")]
     pub on: ::core::option::Option<bool>,
     #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
+    /// Returns this storage to leases. The caller vouches that each of its processes that fenced has ended.
+    #[prost(string, tag = "3")]
+    pub release_storage: ::prost::alloc::string::String,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FencingResponse {
-    /// The state of fencing: `off`, `begins` (being switched on), `on` or `ends` (being switched off).
+    /// Only release 0.1.4 sets `state`, `waits_for`, `lease_bound_nodes` and `exempt_storages`.
     #[prost(string, tag = "1")]
     pub state: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]
     pub term: u64,
-    /// In the state `off`: the obstacles to switching fencing on. In `on` and `ends`: the datanodes that have
-    /// not confirmed the change yet.
     #[prost(string, repeated, tag = "3")]
     pub waits_for: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Datanodes that stop writing when their leases expire, even while fencing is on.
     #[prost(string, repeated, tag = "4")]
     pub lease_bound_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Ids of the storages that do not fence, and whose regions therefore keep the lease rules.
     #[prost(string, repeated, tag = "5")]
     pub exempt_storages: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, optional, tag = "6")]
+    pub summary: ::core::option::Option<FencingSummary>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfirmRestoreRequest {
@@ -8433,8 +8478,7 @@ pub mod operations_client {
                 .insert(GrpcMethod::new("metasrv.v1.Operations", "CheckStore"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns or switches the fencing mode, in which writes continue without metasrv on storages that reject
-        /// older writers.
+        /// Tells which storages fence and which use leases, or returns one to leases.
         pub async fn fencing(
             &mut self,
             request: impl tonic::IntoRequest<super::FencingRequest>,
@@ -8768,8 +8812,7 @@ pub mod operations_server {
             tonic::Response<super::CheckStoreResponse>,
             tonic::Status,
         >;
-        /// Returns or switches the fencing mode, in which writes continue without metasrv on storages that reject
-        /// older writers.
+        /// Tells which storages fence and which use leases, or returns one to leases.
         async fn fencing(
             &self,
             request: tonic::Request<super::FencingRequest>,

@@ -55,7 +55,7 @@ impl Change {
     }
 }
 
-/// Whether the cluster relies on the storage to refuse old writers (`metactl fencing`).
+/// Whether the storage fences, or uses leases.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Fencing {
     /// Datanodes write until the storage refuses them.
@@ -86,7 +86,7 @@ pub struct Case {
     pub change: Change,
     /// The interruption.
     pub fault: Fault,
-    /// The fencing mode.
+    /// The kind of the storage.
     pub fencing: Fencing,
     /// The fault strikes before the storage operation with this number, counted from 1. Point 0 is after the completed change.
     pub point: usize,

@@ -59,6 +59,8 @@ pub(super) struct Cluster {
     pub routes: BTreeMap<u64, RouteRecord>,
     /// Every region that has had a route since the keyspace was created.
     pub known_regions: BTreeSet<u64>,
+    /// Whether the datanodes declare that they fence.
+    pub fences: bool,
     storage: Arc<dyn Storage>,
     etcd: ModelEtcd,
     hosts: BTreeMap<String, Host>,
@@ -83,6 +85,7 @@ impl Cluster {
             history: Rc::default(),
             routes: BTreeMap::new(),
             known_regions: BTreeSet::new(),
+            fences: true,
             storage,
             etcd: ModelEtcd::new(0),
             hosts: names.zip(1..).map(host).collect(),
@@ -121,7 +124,7 @@ impl Cluster {
     /// Starts a new process of a datanode.
     pub fn start_node(&mut self, id: u64) -> Step {
         let name = host_name(id);
-        let node = Rc::new(Node::new(id, Rc::clone(&self.history), self.trace.clone()));
+        let node = Rc::new(Node::new(id, self.fences, Rc::clone(&self.history), self.trace.clone()));
         self.nodes.insert(id, Rc::clone(&node));
         let (storage, gate, trace) = (Arc::clone(&self.storage), self.gate.clone(), self.trace.clone());
         let (network, clock) = (self.net.of(&name), self.clock(&name)?);

@@ -38,6 +38,7 @@ const CALL_TIMEOUT: Duration = Duration::from_millis(10);
 /// One process of a datanode.
 pub(super) struct Node {
     id: u64,
+    fences: bool,
     history: Rc<RefCell<History>>,
     trace: Trace,
     pub running: OnceCell<Running>,
@@ -57,8 +58,8 @@ pub(super) fn host_name(node: u64) -> String {
 }
 
 impl Node {
-    pub fn new(id: u64, history: Rc<RefCell<History>>, trace: Trace) -> Node {
-        Node { id, history, trace, running: OnceCell::new() }
+    pub fn new(id: u64, fences: bool, history: Rc<RefCell<History>>, trace: Trace) -> Node {
+        Node { id, fences, history, trace, running: OnceCell::new() }
     }
 
     /// The main function of the process. Returns only after a failure.
@@ -77,6 +78,7 @@ impl Node {
         let Datanode { regions, service } = storage.start(self.id, client.clone(), gate).await?;
         let address = format!("{}:{PORT}", host_name(self.id));
         let mut options = HeartbeatTaskOptions::new(client, address, Arc::clone(&regions));
+        options.declares_fencing = Some(self.fences);
         options.interval = TIMING.heartbeat_interval;
         let task = HeartbeatTask::with_clock(options, clock)?;
         let keeper = Arc::clone(task.keeper());

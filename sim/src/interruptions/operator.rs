@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use metasrv_client::{ClientError, MetaClient, MetaClientConfig};
 use metasrv_proto::admin::{
-    ConfirmRestoreRequest, CreateKeyspaceRequest, FencingRequest, MergeRequest, MigrateRegionRequest,
-    RecoverRequest, SplitRequest,
+    ConfirmRestoreRequest, CreateKeyspaceRequest, MergeRequest, MigrateRegionRequest, RecoverRequest,
+    SplitRequest,
 };
 use metasrv_proto::meta::Role;
 use metasrv_store::etcd::connection::Members;
@@ -160,13 +160,6 @@ impl Operator {
         })?;
         cluster.history.borrow_mut().keyspace_dropped();
         Ok(())
-    }
-
-    pub fn enable_fencing(&self, cluster: &mut Cluster) -> Step {
-        self.repeat(cluster, "fencing is not switched on", async |client| {
-            let request = FencingRequest { on: Some(true), reason: REASON.to_owned() };
-            Ok(client.operations().fencing(request).await?.state == "on")
-        })
     }
 
     /// Waits until no procedure is running.

@@ -81,16 +81,13 @@ impl Scenario<'_> {
     /// Starts the datanodes, creates the keyspace and writes every key. Datanode 1 starts first, so that it
     /// gets all regions.
     fn set_up(&mut self) -> Step {
+        self.cluster.fences = self.case.fencing == Fencing::On;
         self.cluster.start_node(1)?;
         self.operator.await_nodes(self.cluster, 1)?;
         self.operator.create_keyspace(self.cluster, self.initial_bounds())?;
         self.cluster.start_node(2)?;
         self.cluster.start_node(3)?;
         self.operator.await_nodes(self.cluster, NODES.len())?;
-        if self.case.fencing == Fencing::On {
-            self.operator.enable_fencing(self.cluster)?;
-        }
-        // With the next heartbeat every datanode has learned the fencing mode.
         self.cluster.sleep(TIMING.heartbeat_interval)?;
         fill(self.cluster, &self.operator)
     }

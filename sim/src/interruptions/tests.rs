@@ -24,6 +24,7 @@ const DEFAULT_LIMIT: Duration = Duration::from_secs(7);
 /// Returns datanode 1 with one key in each region, and two empty datanodes.
 fn start(keys: &[String], has_fencing: bool) -> Step<Cluster> {
     let mut cluster = Cluster::start(Arc::new(Object::with_latency(LATENCY)), Trace::new(1, false))?;
+    cluster.fences = has_fencing;
     let operator = Operator::connect(&mut cluster)?;
     cluster.start_node(1)?;
     operator.await_nodes(&mut cluster, 1)?;
@@ -42,9 +43,6 @@ fn start(keys: &[String], has_fencing: bool) -> Step<Cluster> {
     cluster.start_node(2)?;
     cluster.start_node(3)?;
     operator.await_nodes(&mut cluster, NODES.len())?;
-    if has_fencing {
-        operator.enable_fencing(&mut cluster)?;
-    }
     cluster.sleep(TIMING.heartbeat_interval)?;
     Ok(cluster)
 }

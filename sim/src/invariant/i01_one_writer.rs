@@ -4,7 +4,7 @@
 //! every region that has ever had a route. All processes are asked at the same instant of true time, and each
 //! answers by its own clock. Paused processes count too, because they could resume at that instant.
 //!
-//! The check is skipped in fencing mode, where a replaced writer may keep trying until the storage rejects
+//! The check is skipped on a storage that fences, where a replaced writer may keep trying until the storage rejects
 //! it. I2 and I16 check the writes that the storage accepts in that mode.
 
 use std::collections::BTreeMap;
@@ -29,7 +29,7 @@ impl Invariant for OneWriter {
             self.looked = true;
             self.regions.extend(routes(moment.world).into_iter().map(|(region, _)| (region, ())));
         }
-        // In fencing mode, the storage keeps writers apart, and leases do not.
+        // On a storage that fences, the storage keeps writers apart, and leases do not.
         if moment.world.settings.fencing {
             return Ok(());
         }

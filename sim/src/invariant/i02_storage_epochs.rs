@@ -7,8 +7,8 @@
 //! - No two processes have claimed the same epoch.
 //! - The epochs of a region's writes never decrease, and all writes under one epoch come from one process.
 //!
-//! Without fencing mode, the last rule covers every write that is attempted under a valid lease, even one
-//! that the storage would reject. Leases alone must keep the writers apart. In fencing mode, only the epochs
+//! On a storage that uses leases, the last rule covers every write that is attempted under a valid lease, even one
+//! that the storage would reject. Leases alone must keep the writers apart. On a storage that fences, only the epochs
 //! of accepted writes are compared. Writes to the regions of the keyspace are left to I16.
 //!
 //! A merge commits the epoch after the last one of the route that it deletes. After a drop, one or more datanodes

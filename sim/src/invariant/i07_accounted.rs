@@ -9,7 +9,7 @@
 //! the only writer. The check therefore exempts all processes of that datanode in those cases. If the epoch
 //! increases for a restarted process, it exempts only the newest one.
 //!
-//! The check is skipped in fencing mode.
+//! The check is skipped on a storage that fences.
 
 use super::{Invariant, Moment, number, route_changes};
 use crate::datanode::Process;
@@ -23,7 +23,7 @@ impl Invariant for Accounted {
     }
 
     fn look(&mut self, moment: &Moment<'_>) -> Result<(), String> {
-        // In fencing mode, a writer does not stop when its lease expires.
+        // On a storage that fences, a writer does not stop when its lease expires.
         if moment.world.settings.fencing {
             return Ok(());
         }

@@ -4,7 +4,7 @@
 //! The check has two parts, which run after every tick:
 //!
 //! - No two writable regions have overlapping ranges, in one process or in two. Each process answers by its
-//!   own clock, as for I1. This part is skipped in fencing mode.
+//!   own clock, as for I1. This part is skipped on a storage that fences.
 //! - The epochs of a key's accepted puts never decrease, and all its puts under one epoch come from one
 //!   process and one region. The storage checks this on each put, in both modes (`pairs.rs`).
 

@@ -10,10 +10,8 @@ use parking_lot::{Mutex, MutexGuard};
 /// The kinds of storage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
-    /// Rejects the writes of replaced writers. The installation still relies on leases.
+    /// Rejects the writes of replaced writers.
     Fencing,
-    /// The same, in fencing mode.
-    FencingMode,
     /// Compares epochs when a region opens, but accepts every write.
     Lenient,
     /// Stores nothing, as a sidecar's. Each region runs a program that stops slowly.
@@ -25,10 +23,10 @@ pub(super) enum Kind {
 impl Kind {
     /// The kinds that all datanodes of a site share. Only leases protect a singleton, so it has a double share.
     pub const SHARED: [Kind; 5] =
-        [Kind::Fencing, Kind::FencingMode, Kind::Lenient, Kind::Singleton, Kind::Singleton];
+        [Kind::Fencing, Kind::Fencing, Kind::Lenient, Kind::Singleton, Kind::Singleton];
 
     pub fn fences(self) -> bool {
-        matches!(self, Kind::Fencing | Kind::FencingMode)
+        self == Kind::Fencing
     }
 }
 

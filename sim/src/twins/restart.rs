@@ -28,10 +28,8 @@ pub(super) fn of_everything(world: &mut World) -> Step {
     }
     let all = [world.replicas(Site::Main), world.datanodes(Site::Main)].concat();
     restart(world, &all)?;
-    // Without fencing mode, a new process always waits for its predecessor's lease.
     let wait = match world.kind {
-        Kind::FencingMode => Duration::ZERO,
-        Kind::Fencing => timing.takeover_wait(),
+        Kind::Fencing => Duration::ZERO,
         _ => world.longest_wait(timing.region_lease),
     };
     world.require(wait + SLACK, |world| {

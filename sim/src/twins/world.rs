@@ -206,7 +206,6 @@ impl World {
             Role::Replica(site, region_lease) => {
                 let config = Config {
                     store: StoreConfig::Etcd { endpoints: site.etcd_endpoints() },
-                    initial_fencing: self.kind == Kind::FencingMode,
                     unnamed_storage: None,
                     ..replica::config(name, Timing { region_lease, ..self.timing })
                 };

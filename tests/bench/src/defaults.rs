@@ -1,4 +1,4 @@
-//! The part `defaults`: what busy datanodes cost a leader that has its default settings, with fencing mode off and on.
+//! The part `defaults`: what busy datanodes cost a leader that has its default settings, on both kinds of storage.
 //!
 //! Each datanode has 50 regions. Half of them get 24 reads in one second, and the other half in the next. The
 //! control is an etcd with as many clients, each of which sends one keep-alive a second.
@@ -39,7 +39,11 @@ pub async fn run(small: u64, size: Size, figures: &mut Figures) {
         judge(figures, &name, small_us / control_us, "ratio", Goal::AtMost(goal));
 
         let world = World::start(small, is_fenced).await;
-        let datanodes = sdk::start(1..=small, &world.addrs(), &Default::default());
+        let datanodes = sdk::start(
+            1..=small,
+            &world.addrs(),
+            &sdk::Roles { fences: is_fenced, ..Default::default() }.into(),
+        );
         world.settle(size).await;
         let difference = (small_us / world.leader_cpu_per_node(size).await - 1.0).abs();
         drop((datanodes, world));

@@ -252,7 +252,7 @@ async fn orderly_stop_figures(server: &S3Server, size: Size, figures: &mut Figur
         "SIGTERM to a datanode with {} regions, with {LATENCY:?} added to each request:",
         size.stopped_regions
     );
-    let (moved, took) = orderly_stop(server, size.stopped_regions, false, &[]).await?;
+    let (moved, took) = orderly_stop(server, size.stopped_regions, &[]).await?;
     figures.add("object_orderly_stop_ms", millis(took), "ms");
     judge(
         figures,
@@ -297,17 +297,9 @@ async fn large_region(server: &S3Server, size: Size, figures: &mut Figures) -> R
     small.put(&key(0), b"v").await?;
     setup.grow().await;
     println!(
-        "The longest wait of a writer, with {LATENCY:?} added to each request. The large region has {} MiB in its log. Fencing mode is off:",
+        "The longest wait of a writer, with {LATENCY:?} added to each request. The large region has {} MiB in its log:",
         size.recent_mib
     );
-    let names = [
-        "object_lease_failover_1gib_ms",
-        "object_lease_failover_empty_ms",
-        "object_lease_failover_1gib_vs_empty",
-    ];
-    compare(figures, names, "ms", &failovers(&mut setup, size, &large, &small).await?, Goal::AtMost(2.0));
-    setup.enable_fencing().await?;
-    println!("The same in fencing mode:");
     let names = ["object_failover_1gib_ms", "object_failover_empty_ms", "object_failover_1gib_vs_empty"];
     compare(figures, names, "ms", &failovers(&mut setup, size, &large, &small).await?, Goal::AtMost(2.0));
     let mut splits = Vec::new();

@@ -1,6 +1,6 @@
 //! The part `overload`: for a minute, the replicas get half of the CPU time that they have needed before.
 //!
-//! In a second case, the datanodes get half of theirs too. Both cases run with fencing mode off and on. One datanode is
+//! In a second case, the datanodes get half of theirs too. Both cases run on both kinds of storage. One datanode is
 //! killed after a third of the minute, and `metactl status` runs throughout.
 
 mod fleet;
@@ -63,14 +63,14 @@ pub struct Options {
     /// Seconds after the overload at which the part overload kills another datanode, and measures its failover at rest
     #[arg(long, value_parser = clap::value_parser!(u64).range(..3600))]
     rest: Option<u64>,
-    #[arg(long, hide = true, num_args = 3)]
+    #[arg(long, hide = true, num_args = 4)]
     run_as_fleet: Vec<String>,
 }
 
 /// Runs datanodes forever if this process was started as a fleet. Otherwise returns at once.
 pub fn run_as_fleet(options: &Options) {
-    if let [first, last, replicas] = options.run_as_fleet.as_slice() {
-        fleet::run(first, last, replicas);
+    if let [first, last, replicas, fences] = options.run_as_fleet.as_slice() {
+        fleet::run(first, last, replicas, fences == "true");
     }
 }
 

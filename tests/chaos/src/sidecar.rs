@@ -1,7 +1,7 @@
 //! `make chaos FAULT=sidecar-…`: kills and pauses applications and their sidecars, while regions move, split and merge.
 //!
 //! Work calls and clients increment counters in PostgreSQL, by the recipe of the manual. Each fault runs under the lease
-//! rules, and with `--allow-overlap` in fencing mode.
+//! rules, and with `--allow-overlap`.
 //!
 //! Three sidecars serve six regions. Each round moves, splits and merges regions, first alone and then beside the fault. The
 //! run fails unless both of these figures are 0:
@@ -95,8 +95,7 @@ pub async fn run(order: &Order<SidecarFault>) -> (Figures, bool) {
 }
 
 async fn run_mode(order: &Order<SidecarFault>, allows_overlap: bool) -> Result<Vec<Figure>, String> {
-    let replica_arguments = vec!["--initial-fencing=on".to_owned()];
-    let world = World::start(Setup { replica_arguments, ..Setup::default() }).await?;
+    let world = World::start(Setup::default()).await?;
     let (scale, mode) = (order.scale(), if allows_overlap { "--allow-overlap" } else { "" });
     let regions = scale.nodes * u64::from(scale.regions);
     let flags = format!(
@@ -138,7 +137,7 @@ async fn run_mode(order: &Order<SidecarFault>, allows_overlap: bool) -> Result<V
         Figure::new("sidecar_lost_writes", count(lost), "writes").at_most(0.0),
         Figure::new("sidecar_writes", count(all), "writes"),
     ];
-    // In fencing mode, no move waits for a call.
+    // With `--allow-overlap`, no move waits for a call.
     figures.extend((!allows_overlap).then(|| {
         Figure::new("sidecar_overlaps_in_planned_moves", count(trial.overlaps), "calls").at_most(0.0)
     }));

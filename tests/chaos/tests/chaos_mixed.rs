@@ -216,7 +216,7 @@ fn every_schedule_overlaps_all_kinds_of_faults() {
         let drawn: BTreeSet<&str> = steps.iter().map(|step| step.fault.kind).collect();
         assert_eq!(
             (drawn.len(), drawn),
-            (17, BTreeSet::from_iter(kinds(&Options::default()))),
+            (15, BTreeSet::from_iter(kinds(&Options::default()))),
             "seed {seed}"
         );
         let active = |at| steps.iter().filter(|other| other.at < at && at < other.at + other.hold).count();

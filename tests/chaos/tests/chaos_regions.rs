@@ -25,7 +25,7 @@ fn ms(millis: u64) -> Duration {
 #[test]
 fn faults_of_regions_are_chosen_by_name_or_by_its_beginning() {
     assert_eq!(RegionFault::select("region-"), RegionFault::ALL);
-    assert_eq!(RegionFault::select("region-node-").len(), 3);
+    assert_eq!(RegionFault::select("region-lease-").len(), 3);
     for &fault in RegionFault::ALL {
         assert_eq!(RegionFault::select(fault.name()), [fault]);
         assert!(fault.name().starts_with("region-") && Fault::select(fault.name()).is_empty());
@@ -225,9 +225,9 @@ fn targets_of_regions_are_met_or_missed() {
     let met = |round: &Measured| target(round.fault, std::slice::from_ref(round)).1;
     for (fault, limit) in [
         (RegionFault::WorkerKill, 500),
-        (RegionFault::NodeKill, 6_500),
-        (RegionFault::NodeBlackhole, 6_500),
-        (RegionFault::NodeAndLeaderKill, 11_000),
+        (RegionFault::LeaseKill, 6_500),
+        (RegionFault::LeaseCut, 6_500),
+        (RegionFault::LeaseKillWithLeader, 11_000),
         (RegionFault::FencedHang, 1_000),
         (RegionFault::FencedCut, 1_000),
         (RegionFault::Migrate, 50),

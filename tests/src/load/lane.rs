@@ -10,15 +10,14 @@ use crate::wait::eventually;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// The largest fleet that uses the lane without fencing mode.
+/// The largest fleet that uses the lane on a storage with leases.
 pub const SMALL_FLEET: u32 = 250;
 
 /// Starts one replica with default timing, and `size` datanodes that have ten regions each and send UDP renewals. A fleet above
-/// [`SMALL_FLEET`] runs in fencing mode.
+/// [`SMALL_FLEET`] fences.
 pub async fn fleet(size: u32) -> (Cluster, Vec<LossyNode>) {
     let fences = size > SMALL_FLEET;
-    let cluster =
-        Cluster::builder().argument("--initial-fencing", if fences { "on" } else { "off" }).start().await;
+    let cluster = Cluster::builder().start().await;
     let mut nodes = Vec::new();
     for id in 1..=size {
         nodes.push(LossyNode::start(&cluster.addrs(), id.into(), fences));

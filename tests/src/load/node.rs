@@ -108,6 +108,7 @@ pub struct Datanode {
     request: Vec<u8>,
     /// Whether the node names a storage, and reports passed checks of it.
     has_storage: bool,
+    fences: bool,
     /// The replica that is next to lead, as it was told.
     pub standby: Option<String>,
     /// Until when it may write to its regions.
@@ -154,6 +155,7 @@ impl Datanode {
             changing: Arc::clone(changing),
             request: Vec::new(),
             has_storage: false,
+            fences: false,
             standby: None,
             leased_until: None,
             leased_by: 0,
@@ -168,6 +170,11 @@ impl Datanode {
     /// Makes the node name a storage that all such nodes share, and report a passed check of it each second.
     pub fn on_shared_storage(self) -> Datanode {
         Datanode { has_storage: true, ..self }
+    }
+
+    /// Sets whether the node declares that this storage fences.
+    pub fn fencing(self, fences: bool) -> Datanode {
+        Datanode { fences, ..self }
     }
 
     /// Makes half of the regions get [`BUSY_READS`] in one heartbeat, and the other half in the next. The node lists all of them as
@@ -288,7 +295,7 @@ impl Datanode {
                 RegionStorage {
                     id,
                     fences: true,
-                    writes_until_refused: Some(true),
+                    writes_until_refused: Some(self.fences),
                     ..RegionStorage::default()
                 }
                 .into()

@@ -7,13 +7,13 @@ use std::time::Duration;
 use datanode_object::object_store::ObjectStore;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use metasrv_client::MetaClient;
-use metasrv_proto::admin::{CreateKeyspaceRequest, FencingRequest};
+use metasrv_proto::admin::CreateKeyspaceRequest;
 
 use super::client::Keyspace;
 use super::s3::{self, S3Server};
 use crate::cluster::Cluster;
 use crate::proxy::Proxy;
-use crate::wait::{now, reach};
+use crate::wait::now;
 
 /// The time that is added to each request, as the distance to a cloud's bucket.
 pub const LATENCY: Duration = Duration::from_millis(30);
@@ -67,23 +67,6 @@ impl Setup {
         self.client.keyspaces().create(request).await.map_err(|error| error.to_string())?;
         Keyspace::connect(&self.cluster.addrs(), name, BTreeMap::new()).await
     }
-
-    /// Switches fencing on.
-    ///
-    /// # Errors
-    /// metasrv refuses.
-    pub async fn enable_fencing(&self) -> Result<(), String> {
-        let request = FencingRequest { on: Some(true), reason: "bench".to_owned() };
-        reach("fencing is on", async || {
-            self.client
-                .operations()
-                .fencing(request.clone())
-                .await
-                .map(drop)
-                .map_err(|error| error.to_string())
-        })
-        .await
-    }
 }
 
 /// Returns the key with this number. Keys sort as their numbers do.
@@ -98,10 +81,9 @@ pub fn key(number: u64) -> String {
 pub async fn orderly_stop(
     server: &S3Server,
     regions: u32,
-    has_fencing: bool,
     flags: &[(&str, &str)],
 ) -> Result<(usize, Duration), String> {
-    let mut setup = Setup::start(server, &format!("stop-{has_fencing}"), flags).await;
+    let mut setup = Setup::start(server, "stop", flags).await;
     setup.proxy.set_delay(LATENCY);
     let keys: Vec<String> = (0..regions.into()).map(key).collect();
     let keyspace = setup.keyspace("stop", keys.iter().skip(1).cloned()).await?;
@@ -111,9 +93,6 @@ pub async fn orderly_stop(
         .try_collect::<()>()
         .await?;
     setup.grow().await;
-    if has_fencing {
-        setup.enable_fencing().await?;
-    }
     let (began, process) =
         (now(), setup.cluster.datanode(1).process.take().ok_or("datanode 1 does not run")?);
     process.terminate(Duration::from_secs(120)).await;

@@ -39,7 +39,7 @@ pub struct Service {
 
 impl Service {
     /// Starts everything. Leases last two seconds.
-    pub async fn start(is_fenced: bool) -> Service {
+    pub async fn start() -> Service {
         let database = Database::start();
         let cluster = Cluster::builder().replicas(1).timing("2s", "2s", "200ms").start().await;
         let proxy = Proxy::start(database.addr()).await;
@@ -48,9 +48,6 @@ impl Service {
         service.metactl("keyspace create accounts --range --wait").await;
         service.add_node().await;
         service.add_node().await;
-        if is_fenced {
-            service.metactl("fencing on").await;
-        }
         service
     }
 

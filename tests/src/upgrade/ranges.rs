@@ -1,4 +1,4 @@
-//! Splits and merges in a cluster of two versions, with fencing on and one shared storage.
+//! Splits and merges in a cluster of two versions, with one shared storage.
 
 use std::time::Duration;
 
@@ -20,7 +20,6 @@ pub async fn run(old: &Programs, new: &Programs) {
     let first = cluster.leader().await;
     // Each version's `metactl` talks to the leader of the other version.
     let mut user = User::new(versions[1 - first.replica], &cluster.addrs());
-    user.metactl("fencing on").await;
     user.create_keyspaces().await;
     split_and_merge(&mut user).await;
     user.delete("created").await;

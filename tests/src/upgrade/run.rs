@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::calls::Calls;
 use super::load::{Load, Met, PROCESSES};
+use super::user::User;
 use super::{accounts, bucket, mixed, ranges, rolling, sidecars};
 use crate::binaries::Programs;
 use crate::cluster::Cluster;
@@ -17,7 +18,7 @@ pub async fn run(old: &Programs, new: &Programs, figures: &mut Figures) {
     let mut tally = Tally::default();
     println!("splits and merges beside the old version");
     ranges::run(old, new).await;
-    println!("a sidecar in fencing mode beside the old version");
+    println!("a sidecar beside the old version");
     sidecars::run(old, new).await;
     println!("the shard layer beside the old version");
     accounts::run(old, new).await;
@@ -27,21 +28,28 @@ pub async fn run(old: &Programs, new: &Programs, figures: &mut Figures) {
     tally.calls(&mixed::run(old, new).await);
     println!("a leader of the new version, followers of the old one");
     tally.calls(&mixed::run(new, old).await);
-    println!("a rolling upgrade under load");
-    let met = upgrade(old, new, &mut tally).await;
-    tally.met(&met);
+    let mut upgrades = Vec::new();
+    for switch in ["off", "on"] {
+        println!("a rolling upgrade under load, from fencing {switch}");
+        let met = upgrade(old, new, switch, &mut tally).await;
+        tally.met(&met);
+        upgrades.push(met);
+    }
     tally.figures(figures);
-    met.assert_undisturbed();
+    upgrades.iter().for_each(Met::assert_undisturbed);
     assert!(tally.failed.is_empty(), "{:#?}", tally.failed);
 }
 
-async fn upgrade(old: &Programs, new: &Programs, tally: &mut Tally) -> Met {
+async fn upgrade(old: &Programs, new: &Programs, switch: &str, tally: &mut Tally) -> Met {
     let builder = Cluster::builder().etcd(3).replicas(3).programs(std::slice::from_ref(old));
     let mut cluster = builder.start().await;
     for id in 1..=NODES.1 {
         cluster.start_datanode(PROCESSES + id);
     }
-    let load = Load::start(&cluster, NODES.0).await;
+    cluster.connected(&Vec::from_iter(PROCESSES + 1..=PROCESSES + NODES.1)).await;
+    User::new(old, &cluster.addrs()).metactl(&format!("fencing {switch}")).await;
+    // With its switch on, the release refuses the datanodes on the SDK, which name no storage.
+    let load = Load::start(&cluster, if switch == "on" { 0 } else { NODES.0 }).await;
     rolling::replicas(&mut cluster, new).await;
     load.settled().await;
     rolling::etcd(&mut cluster).await;
@@ -50,6 +58,8 @@ async fn upgrade(old: &Programs, new: &Programs, tally: &mut Tally) -> Met {
     let mut calls = Calls::to(&cluster);
     rolling::datanodes(&mut cluster, new, &mut calls).await;
     tally.calls(&calls);
+    let kinds = User::new(new, &cluster.addrs()).metactl("fencing show").await;
+    assert_eq!(kinds["fencing_storages"], 1, "{kinds}");
     met
 }
 
@@ -74,8 +84,11 @@ impl Tally {
     fn met(&mut self, met: &Met) {
         self.made += met.calls;
         self.failed.extend_from_slice(&met.failed);
-        (self.read_only, self.moved, self.lost) = (met.read_only, met.moved, met.lost.len());
-        (self.put_gap, self.heartbeat_gap) = (met.put_gap, met.heartbeat_gap);
+        self.read_only += met.read_only;
+        self.moved += met.moved;
+        self.lost += met.lost.len();
+        self.put_gap = self.put_gap.max(met.put_gap);
+        self.heartbeat_gap = self.heartbeat_gap.max(met.heartbeat_gap);
     }
 
     fn figures(&self, figures: &mut Figures) {

@@ -1,20 +1,19 @@
-//! Sidecars, whose storage does not fence, in fencing mode beside the old version.
+//! Sidecars, whose storage does not fence, beside the old version.
 
 use std::time::Duration;
 
 use super::user::User;
 use crate::binaries::Programs;
 use crate::cluster::Cluster;
+use crate::http;
 use crate::sidecar::{Apps, late_work};
 use crate::wait::eventually;
-use crate::{http, metactl};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Checks that sidecars of both versions forward requests and hand regions over to each other, under a leader of each version.
 pub async fn run(old: &Programs, new: &Programs) {
     let mut cluster = Cluster::builder().replicas(2).programs(&[new.clone(), old.clone()]).start().await;
-    assert_eq!(metactl::on(&cluster, "fencing on").await.code, 0);
     let mut apps = Apps::new(cluster.directory(), &format!("--metasrv {}", cluster.addrs().join(",")));
     let versions = [old, new];
     let (user, mut sidecars) = (User::new(new, &cluster.addrs()), Vec::new());

@@ -19,7 +19,7 @@ fn datanode(cluster: &Cluster, id: u64) -> Datanode {
 
 /// Uses the default lease, so that the outage lasts long enough to be seen on a busy machine.
 pub async fn a_lost_datanode_needs_no_action(code: CauseCode) {
-    let mut cluster = start(Cluster::builder().etcd(0), 2).await;
+    let mut cluster = start(Cluster::builder().on_leases().etcd(0), 2).await;
     kill(&mut cluster, 2);
     diagnose(&cluster, code, &["datanode 2 (", "Its 2 regions will move", "No action is needed"])
         .await

@@ -24,17 +24,12 @@ async fn why_region_compares_each_datanode_with_the_first_choice() {
     );
 }
 
-/// Goal: `status` shows the gain of fencing mode and a command that works, and names a replica that has left.
+/// Goal: `status` shows the kind of the storage, and names a replica that has left.
 #[tokio::test(flavor = "multi_thread")]
-async fn status_shows_fencing_mode_and_a_missing_replica() {
+async fn status_shows_the_storage_and_a_missing_replica() {
     let mut cluster = start(quick().etcd(1).replicas(2), 1).await;
     let status = shell(&cluster, "metactl status").await.data;
-    assert!(status.contains("FENCING MODE  off. ") && status.contains("`metactl fencing on`"), "{status}");
-    let fencing = async || shell(&cluster, "metactl status -o json").await.json()["fencing"].clone();
-    let offer = fencing().await;
-    assert!(offer["text"].as_str().unwrap().contains("instead of after 2s"), "{offer:#}");
-    shell(&cluster, offer["command"].as_str().unwrap()).await;
-    assert_eq!(fencing().await["state"], "on");
+    assert!(status.contains("FENCING") && status.contains("fences:"), "{status}");
 
     let leader = cluster.leader().await.replica;
     cluster.replicas[1 - leader].kill();

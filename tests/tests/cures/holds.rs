@@ -93,7 +93,8 @@ pub async fn the_brake_is_overridden(code: CauseCode) {
 
 /// A new leader waits one lease for a frozen datanode. It must not report that time as settling.
 pub async fn an_outage_outlasts_its_leader(code: CauseCode) {
-    let mut cluster = start(Cluster::builder().replicas(2).timing("10s", "10s", "500ms"), 2).await;
+    let mut cluster =
+        start(Cluster::builder().on_leases().replicas(2).timing("10s", "10s", "500ms"), 2).await;
     shell(&cluster, "metactl failover pause --for 5m").await;
     cluster.datanode(1).process.as_ref().unwrap().signal(Signal::STOP);
     diagnose(&cluster, CauseCode::FailoverPaused, &["datanode 1"]).await;

@@ -139,12 +139,9 @@ async fn ask_queue(node: &Node, line: &str) -> Result<String, String> {
 
 /// Pauses the leader inside a write. Another process must take the region meanwhile, and have every write that either of them
 /// acknowledges, also after the first one has resumed.
-async fn survives_a_pause_inside_a_write(example: Example, fencing: bool) {
+async fn survives_a_pause_inside_a_write(example: Example) {
     let setup = Setup::start(example).await;
     let old = setup.node(1, "shared").await;
-    if fencing {
-        setup.run("fencing on").await;
-    }
     setup.create_region(&old).await;
     let (count, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
     let writer = async |writer: usize| {
@@ -183,22 +180,17 @@ async fn survives_a_pause_inside_a_write(example: Example, fencing: bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn embed_survives_a_pause_inside_a_write() {
-    survives_a_pause_inside_a_write(Example::Embed, false).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn embed_survives_a_pause_inside_a_write_with_fencing_on() {
-    survives_a_pause_inside_a_write(Example::Embed, true).await;
+    survives_a_pause_inside_a_write(Example::Embed).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_queue_survives_a_pause_inside_a_write() {
-    survives_a_pause_inside_a_write(Example::Queue, false).await;
+    survives_a_pause_inside_a_write(Example::Queue).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn python_survives_a_pause_inside_a_write() {
-    survives_a_pause_inside_a_write(Example::Python, false).await;
+    survives_a_pause_inside_a_write(Example::Python).await;
 }
 
 /// Goal: the storage id names the data, and not its path. Method: a directory is renamed and copied, and a new one takes its path.
@@ -219,13 +211,12 @@ async fn each_example_keeps_a_random_storage_id() {
     }
 }
 
-/// Goal: with fencing on, the Rust examples read and write without metasrv. Method: the only replica is killed for two leases.
+/// Goal: the Rust examples read and write without metasrv. Method: the only replica is killed for two leases.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_rust_examples_write_without_metasrv() {
     let outage = async |example| {
         let mut setup = Setup::start(example).await;
         let node = setup.node(1, "shared").await;
-        setup.run("fencing on").await;
         setup.create_region(&node).await;
         setup.cluster.replicas[0].kill();
         throughout(Duration::from_secs(4), "writes and reads succeed", async || {

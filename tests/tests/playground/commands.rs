@@ -67,7 +67,10 @@ fn lacks_namespace(trial: std::io::Result<Output>) -> bool {
 
 async fn fencing_state(place: &Place) -> String {
     let shown = shell(place, &[&place.done("env"), REQUIRE_EXPORT, "metactl fencing show -o json"]);
-    serde_json::from_str::<serde_json::Value>(&shown).unwrap()["state"].as_str().unwrap().to_owned()
+    serde_json::from_str::<serde_json::Value>(&shown).unwrap()["storages"][0]["kind"]
+        .as_str()
+        .unwrap()
+        .to_owned()
 }
 
 /// Goal: the commands of the playground, its console, the README and the tutorial's table work against a
@@ -78,7 +81,7 @@ async fn the_printed_commands_and_those_of_the_readme_work() {
     let playground = Playground::start(&[]);
     run_printed_commands(&playground).await;
     let place = &playground.place;
-    assert_eq!(fencing_state(place).await, "on");
+    assert_eq!(fencing_state(place).await, "fences");
 
     let readme = std::fs::read_to_string(top().join("README.md")).unwrap();
     let typed = readme.lines().filter_map(|line| line.strip_prefix("$ "));
@@ -108,22 +111,20 @@ async fn the_printed_commands_and_those_of_the_readme_work() {
     assert!(status.success() && said.ends_with(" 0 lost\n"), "{said}");
 }
 
-/// Goal: the printed commands carry the certificates, also from a directory whose name needs quotes, and
-/// `--fencing off` takes effect.
+/// Goal: the printed commands carry the certificates, also from a directory whose name needs quotes.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_printed_commands_work_with_tls_and_without_fencing_mode() {
+async fn the_printed_commands_work_with_tls() {
     let mut place = Place::new();
     place.dir.set_file_name("it's here");
-    let process = place.start("playground", &[], &["--embedded", "--tls", "--fencing", "off"]);
+    let process = place.start("playground", &[], &["--embedded", "--tls"]);
     let playground = Playground { process, place };
     run_printed_commands(&playground).await;
-    assert_eq!(fencing_state(&playground.place).await, "off");
     playground.place.done("add");
     playground.says(&["datanode 4 joined"]).await;
 }
 
-/// Goal: on a file system where the storage cannot fence, the playground falls back to leases, and rejects
-/// `--fencing on` at once. Method: ramfs, which is not known to be local, in a mount namespace.
+/// Goal: on a file system where the storage cannot fence, the playground falls back to leases.
+/// Method: ramfs, which is not known to be local, in a mount namespace.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_directory_that_cannot_fence_falls_back_to_leases() {
     let place = Place::new();
@@ -143,14 +144,9 @@ async fn a_directory_that_cannot_fence_falls_back_to_leases() {
     let shown = text(&default.stdout);
     assert!(default.status.success(), "{shown}{}", text(&default.stderr));
     assert!(
-        shown.contains("Fencing mode is off, because") && shown.contains("writable (12 of 12)"),
+        shown.contains("The storage uses leases, because") && shown.contains("writable (12 of 12)"),
         "{shown}"
     );
-
-    let forced = on_ramfs("\"$0\" playground --embedded --for 3s --fencing on").unwrap();
-    let error = text(&forced.stderr);
-    assert_eq!(forced.status.code(), Some(1), "{error}");
-    assert!(error.contains("needs a local file system") && error.contains("--dir"), "{error}");
 }
 
 /// Goal: without the export command, `metactl` uses the playground on a terminal and reports that. A script is

@@ -49,7 +49,7 @@ async fn the_tour_ends_with_nothing_lost() {
         &said,
         &[
             "export METACTL_METASRV=",
-            "Fencing mode is on",
+            "The storage fences",
             "STEP 1 of 5: Kill the leader",
             ", the leader, was killed",
             "leader changed from m",

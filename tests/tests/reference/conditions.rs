@@ -71,7 +71,6 @@ fn background(kind: Kind) -> &'static str {
         Kind::CrashLoop => "[Health and rollouts](sidecar.md#health-and-rollouts)",
         Kind::DuplicateNodeId | Kind::StartFailed => "[Maintenance](../operate/maintenance.md)",
         Kind::DuplicateReplicaName | Kind::UnreachableAddress => "[Configuration](configuration.md)",
-        Kind::LeaseBoundDatanodes => "[Fencing mode](../design/failover.md#fencing-mode)",
         Kind::StorageNotNamed => "[Name the storage](../build/custom-datanode.md#name-the-storage)",
         Kind::StorageMissing | Kind::OpeningsFail | Kind::NoSuccessor => "[Failover](../design/failover.md)",
         Kind::StorageCopied => "[Copies of a disk](../operate/maintenance.md#resolve-a-copied-disk)",

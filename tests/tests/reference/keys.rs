@@ -51,6 +51,7 @@ fn every_key_is_documented() {
         keys.failover_settings(),
         keys.balance_settings(),
         keys.fencing(),
+        keys.storage("s"),
         keys.procedure(ProcedureId(0)),
         keys.timeline_entry(0),
         keys.restore_mark(),
@@ -59,7 +60,7 @@ fn every_key_is_documented() {
     ]);
     let zero = format!("{:020}", 0);
     let fill_in = |pattern: &str| {
-        let key = format!("/v1/{}", pattern.replace("ROLE", "datanode"));
+        let key = format!("/v1/{}", pattern.replace("ROLE", "datanode").replace("STORAGE", "73"));
         ["TERM", "CLUSTER", "ID", "REGION"].into_iter().fold(key, |key, number| key.replace(number, &zero))
     };
     let documented: BTreeSet<String> = LAYOUT.iter().map(|kind| fill_in(kind.pattern)).collect();

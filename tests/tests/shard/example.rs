@@ -34,7 +34,7 @@ fn the_manual_quotes_the_example() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_node_takes_any_request_and_returns_business_errors() {
-    let service = Service::start(false).await;
+    let service = Service::start().await;
     for (index, addr) in (1..).zip(&service.addrs) {
         let put = async |id: &str, body: &str| {
             request(addr, "PUT", &format!("/accounts/ad%C3%A1%2F/deposits/{id}"), body).await.unwrap()

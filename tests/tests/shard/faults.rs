@@ -26,7 +26,7 @@ async fn resume_and_read(service: &Service, index: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_kill_and_an_orderly_stop_lose_no_deposit() {
-    let mut service = Service::start(false).await;
+    let mut service = Service::start().await;
     let mut depositors = Depositors::start(&service.addrs).await;
     service.metactl("region migrate 1 --to 3 --wait").await;
     assert!(service.nodes.remove(2).terminate(RECOVERY).await.success());
@@ -39,24 +39,22 @@ async fn a_kill_and_an_orderly_stop_lose_no_deposit() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pause_inside_a_transaction_does_not_hold_up_the_failover() {
-    for is_fenced in [false, true] {
-        let service = Service::start(is_fenced).await;
-        let mut depositors = Depositors::start(&service.addrs[1..]).await;
-        // The table lock holds a write inside its transaction until the process is paused.
-        let locker = service.database.client().await;
-        locker.batch_execute("BEGIN; LOCK accounts").await.unwrap();
-        service
-            .database
-            .wait_for_session("wait_event_type = 'Lock' AND query LIKE 'INSERT INTO accounts%'")
-            .await;
-        service.nodes[0].signal(Signal::STOP);
-        locker.batch_execute("ROLLBACK").await.unwrap();
-        depositors.progress().await;
-        wait_for_eviction(&service).await;
+    let service = Service::start().await;
+    let mut depositors = Depositors::start(&service.addrs[1..]).await;
+    // The table lock holds a write inside its transaction until the process is paused.
+    let locker = service.database.client().await;
+    locker.batch_execute("BEGIN; LOCK accounts").await.unwrap();
+    service
+        .database
+        .wait_for_session("wait_event_type = 'Lock' AND query LIKE 'INSERT INTO accounts%'")
+        .await;
+    service.nodes[0].signal(Signal::STOP);
+    locker.batch_execute("ROLLBACK").await.unwrap();
+    depositors.progress().await;
+    wait_for_eviction(&service).await;
 
-        resume_and_read(&service, 0).await;
-        depositors.finish(&service.database).await;
-    }
+    resume_and_read(&service, 0).await;
+    depositors.finish(&service.database).await;
 }
 
 /// Starts to move the region to node 3, and pauses that node in the middle of its load.
@@ -74,7 +72,7 @@ async fn pause_during_load(service: &Service) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pause_while_loading_ahead_leaves_the_owner_writing() {
-    let service = Service::start(true).await;
+    let service = Service::start().await;
     let mut depositors = Depositors::start(&service.addrs[..2]).await;
     let epoch = async || service.database.number("SELECT max(epoch) FROM metasrv.regions").await;
     let before = epoch().await;
@@ -88,7 +86,7 @@ async fn a_pause_while_loading_ahead_leaves_the_owner_writing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pause_while_receiving_rows_does_not_hold_up_the_failover() {
-    let service = Service::start(true).await;
+    let service = Service::start().await;
     let mut depositors = Depositors::start(&service.addrs[..2]).await;
     // Without a log, the target loads after the hand-over, and holds the region's lock meanwhile.
     service.database.execute("DELETE FROM metasrv.logs").await;
@@ -101,24 +99,22 @@ async fn a_pause_while_receiving_rows_does_not_hold_up_the_failover() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn splits_moves_and_merges_lose_no_deposit() {
-    for is_fenced in [false, true] {
-        let service = Service::start(is_fenced).await;
-        let mut depositors = Depositors::start(&service.addrs).await;
-        for verb in ["split", "merge"] {
-            for at in ["k08", "k04", "k12", "k02", "k10", "k14"] {
-                service.metactl(&format!("keyspace {verb} accounts --at {at} --wait")).await;
-                depositors.progress().await;
-            }
-            service.metactl("rebalance").await;
-            service.metactl("wait --for idle").await;
+    let service = Service::start().await;
+    let mut depositors = Depositors::start(&service.addrs).await;
+    for verb in ["split", "merge"] {
+        for at in ["k08", "k04", "k12", "k02", "k10", "k14"] {
+            service.metactl(&format!("keyspace {verb} accounts --at {at} --wait")).await;
+            depositors.progress().await;
         }
-        depositors.finish(&service.database).await;
+        service.metactl("rebalance").await;
+        service.metactl("wait --for idle").await;
     }
+    depositors.finish(&service.database).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_commits_and_lost_answers_double_no_deposit() {
-    let service = Service::start(false).await;
+    let service = Service::start().await;
     let mut depositors = Depositors::start(&service.addrs).await;
     let epoch = async || service.database.number("SELECT max(epoch) FROM metasrv.regions").await;
     let before = epoch().await;
@@ -133,7 +129,7 @@ async fn lost_commits_and_lost_answers_double_no_deposit() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_crash_of_postgresql_is_reported_and_loses_no_deposit() {
-    let mut service = Service::start(true).await;
+    let mut service = Service::start().await;
     let mut depositors = Depositors::start(&service.addrs).await;
     service.database.server.restart().unwrap();
     depositors.progress().await;
@@ -150,7 +146,7 @@ async fn a_crash_of_postgresql_is_reported_and_loses_no_deposit() {
 /// The owner of the new region is paused during the restore, and wakes up with its old state.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_of_metasrv_across_a_split_loses_no_deposit() {
-    let mut service = Service::start(true).await;
+    let mut service = Service::start().await;
     let mut depositors = Depositors::start(&service.addrs[..2]).await;
     on_store(&service.cluster, "snapshot save saved").await;
     service.metactl("keyspace split accounts --at k08 --wait").await;

@@ -1,12 +1,10 @@
-//! Sidecars in a cluster: fencing mode for each storage, automatic ids, certificates and quarantine.
+//! Sidecars in a cluster: the kinds of storages, automatic ids, certificates and quarantine.
 
 use std::collections::BTreeSet;
 
 use metasrv_core::automatic_id;
 use metasrv_proto::admin::RegionStorage;
 use metasrv_proto::meta::NodeInfo;
-use metasrv_store::schema::keys::Keys;
-use metasrv_store::store::Store as _;
 use metasrv_tests::binaries::binary;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::http::get;
@@ -24,20 +22,18 @@ use tonic::Code;
 
 use super::{LONG, ROUTE, Site, WORK};
 
-/// Waits until the fencing record lists these storages, in the format that belongs to them.
-async fn exempts(site: &Site, storages: Value) {
-    eventually(LONG, &format!("{storages} are exempt"), async || {
+/// Waits until the storage `jobs` has this kind.
+async fn has_kind(site: &Site, kind: &str) {
+    eventually(LONG, kind, async || {
         let shown = site.metactl("fencing show -o json").await.json();
-        if shown["exempt_storages"] == storages && shown["state"] == "on" { Ok(()) } else { Err(shown) }
+        let mut storages = shown["storages"].as_array().unwrap().iter();
+        if storages.any(|it| it["id"] == "jobs" && it["kind"] == kind) { Ok(()) } else { Err(shown) }
     })
     .await;
-    let store = metasrv_tests::space::store(site.cluster.etcd.as_ref().unwrap());
-    let record = store.get(&Keys::new("/metasrv").fencing()).await.unwrap().unwrap();
-    assert_eq!(record.value[0], if storages == json!([]) { 1 } else { 3 });
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn fencing_mode_applies_to_each_storage_by_itself() {
+async fn each_storage_has_its_own_kind() {
     let mut site = Site::on(Cluster::steady().replicas(2).datanodes(1).start().await, "");
     site.cluster.connected(&[1]).await;
     let plain = site.apps.start("--work --regions 4").await;
@@ -47,29 +43,38 @@ async fn fencing_mode_applies_to_each_storage_by_itself() {
         regions.iter().all(|region| region.node_id == plain.id),
         "the key-value store got one: {regions:?}"
     );
-    site.metactl("fencing on").await;
-    exempts(&site, json!(["jobs"])).await;
+    has_kind(&site, "leases").await;
     site.cluster.datanode(1).process().wait_for_log("until_refused=true").await;
     site.metactl("leader transfer").await;
     site.cluster.all_writable(4, LONG).await;
-    site.shows("status", "storages that do not fence").await;
-    assert!(!site.metactl("status").await.data.contains("depend on leases"));
+    site.shows("status", "jobs uses leases").await;
 
     // A sidecar that fences keeps the lease rules until the last other one has left.
     let fenced = site.apps.start("--work --allow-overlap").await;
     site.metactl(&format!("region migrate {} --to {} --wait", regions[0].region_id, fenced.id)).await;
     assert!(!fenced.process.log().contains("until_refused=true"));
     plain.process.terminate(LONG).await;
-    exempts(&site, json!([])).await;
+    has_kind(&site, "fences").await;
     fenced.process.wait_for_log("until_refused=true").await;
     let refused = site.apps.spawn("--work");
-    refused.process.wait_for_log("fencing mode applies to storage jobs").await;
+    refused.process.wait_for_log("storage jobs fences").await;
+
+    // A killed sidecar reports no exit, so only an operator knows that it has ended.
+    metactl::on(&site.cluster, "fencing release jobs").await.fails(5, &["is connected"]);
+    fenced.process.kill();
+    eventually(LONG, "the storage is released", async || {
+        let run = metactl::on(&site.cluster, "fencing release jobs").await;
+        if run.code == 0 { Ok(()) } else { Err(run.code) }
+    })
+    .await;
+    refused.process.wait_for_log("region is writable").await;
+    has_kind(&site, "leases").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_etcd_each_replica_names_the_exempt_keyspaces_as_stopped() {
+async fn without_etcd_each_replica_names_the_leased_keyspaces_as_stopped() {
     let builder = Cluster::builder().replicas(2).datanodes(1).timing("2s", "2s", "200ms");
-    let mut site = Site::on(builder.argument("--initial-fencing", "on").start().await, "");
+    let mut site = Site::on(builder.start().await, "");
     site.cluster.connected(&[1]).await;
     site.cluster.create_regions(1, Some(1)).await;
     let _sidecar = site.apps.start("--work --regions 4").await;
@@ -204,7 +209,7 @@ async fn one_certificate_serves_all_sidecars_of_one_keyspace() {
     assert_eq!(run("cert issue jobs --role sidecar --keyspace jobs").await.code, 0);
     let tls = "cluster/hosts/127.0.0.1/tls";
     let serve = format!(
-        "serve --embedded m --initial-fencing on --grpc-addr 127.0.0.1:{port} --http-addr 127.0.0.1:{} --tls-ca {tls}/ca.pem \
+        "serve --embedded m --grpc-addr 127.0.0.1:{port} --http-addr 127.0.0.1:{} --tls-ca {tls}/ca.pem \
          --tls-certificate {tls}/replica.pem --tls-key {tls}/replica.key --installation 0000feed",
         free_port()
     );

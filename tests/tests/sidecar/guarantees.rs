@@ -50,7 +50,7 @@ guarantees! {
     a_request_whose_response_is_lost_is_not_repeated: "--without LostResponseIsFinal";
     a_client_reaches_no_hook_and_sets_no_header: "--without HooksAreHidden", "--without HeadersAreRemoved";
     the_recipe_loses_no_write_under_leases: " AND epoch = :epoch";
-    the_recipe_loses_no_write_in_fencing_mode: " AND epoch = :epoch";
+    the_recipe_loses_no_write_without_leases: " AND epoch = :epoch";
 }
 
 pub(super) fn require(holds: bool, violation: impl FnOnce() -> String) -> Verdict {
@@ -280,7 +280,7 @@ async fn the_recipe_loses_no_write_under_leases(without: &str) -> Verdict {
     a_late_write_is_refused("", without).await
 }
 
-async fn the_recipe_loses_no_write_in_fencing_mode(without: &str) -> Verdict {
+async fn the_recipe_loses_no_write_without_leases(without: &str) -> Verdict {
     a_late_write_is_refused("--allow-overlap", without).await
 }
 

@@ -97,7 +97,7 @@ async fn a_singleton_finishes_before_its_keyspace_opens_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sidecar_that_creates_a_dropped_keyspace_waits_under_the_next_leader() {
-    let builder = Cluster::steady().etcd(1).replicas(2).argument("--initial-fencing", "on");
+    let builder = Cluster::steady().etcd(1).replicas(2);
     let mut site = Site::on(builder.argument("--region-lease", "8s").start().await, "");
     let (_owner, pid) = start_slow_singleton(&mut site).await;
     site.metactl("keyspace drop jobs --yes").await;

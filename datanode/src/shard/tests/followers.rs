@@ -27,13 +27,21 @@ impl Trio {
     }
 
     async fn start() -> Trio {
+        Trio::start_fencing(false).await
+    }
+
+    async fn start_fencing(fences: bool) -> Trio {
         let store = Memory::with_log();
-        Trio::start_on([store.connect(), store.connect(), store]).await
+        Trio::start_on([store.connect(), store.connect(), store].map(|it| it.fencing(fences))).await
     }
 
     /// Starts with a warm follower on node 2, and one increment of "a".
     async fn followed() -> Trio {
-        let trio = Trio::start().await;
+        Trio::start().await.follow().await
+    }
+
+    async fn follow(self) -> Trio {
+        let trio = self;
         increment(&trio.nodes[0], "a").await.unwrap();
         trio.metasrv.add_follower(trio.region, 2).await.unwrap();
         assert_eq!(trio.loads(), [1, 1, 0]);
@@ -87,10 +95,9 @@ async fn a_follower_applies_changes_and_serves_reads_within_their_age() {
 
 #[tokio::test(start_paused = true)]
 async fn a_failover_loads_neither_the_promoted_follower_nor_the_other() {
-    let trio = Trio::followed().await;
+    let trio = Trio::start_fencing(true).await.follow().await;
     trio.metasrv.add_follower(trio.region, 3).await.unwrap();
     // Node 1 keeps writing until it is fenced, so the promotion has entries left to apply.
-    trio.metasrv.enable_fencing();
     trio.metasrv.advance(2 * SECOND).await;
     trio.metasrv.disconnect(1);
     while increment(&trio.nodes[0], "a").await.is_ok() {
@@ -133,8 +140,7 @@ async fn a_demoted_owner_drops_a_state_in_doubt() {
 
 #[tokio::test(start_paused = true)]
 async fn a_former_owner_that_missed_a_whole_epoch_loads() {
-    let trio = Trio::followed().await;
-    trio.metasrv.enable_fencing();
+    let trio = Trio::start_fencing(true).await.follow().await;
     trio.metasrv.advance(2 * SECOND).await;
     trio.fail_over().await;
     trio.write(2, "a", 1).await;
@@ -151,11 +157,8 @@ async fn a_former_owner_that_missed_a_whole_epoch_loads() {
 #[tokio::test(start_paused = true)]
 async fn a_migration_without_followers_loads_while_the_owner_writes() {
     for (is_fenced, load_time, max_pause) in [(false, 20, 1), (true, 20, 1), (true, 130, 75)] {
-        let trio = Trio::start().await;
-        if is_fenced {
-            trio.metasrv.enable_fencing();
-            trio.metasrv.advance(2 * SECOND).await;
-        }
+        let trio = Trio::start_fencing(is_fenced).await;
+        trio.metasrv.advance(2 * SECOND).await;
         trio.stores[1].link().load_time = load_time * SECOND;
         let write = async {
             let (mut expected, mut written_at) = (1, Instant::now());

@@ -125,8 +125,8 @@ async fn a_region_runs_one_write_at_a_time_and_reads_do_not_wait() {
 
 #[tokio::test(start_paused = true)]
 async fn a_replaced_node_refuses_reads_and_writes() {
-    let World { metasrv, nodes, .. } = World::start().await;
-    metasrv.enable_fencing();
+    let World { metasrv, nodes, .. } =
+        World::start_on(Memory::default().fencing(true), NodeOptions::default()).await;
     metasrv.advance(2 * SECOND).await;
     metasrv.disconnect(1);
     metasrv.advance(10 * SECOND).await;
@@ -168,11 +168,9 @@ async fn a_write_ends_within_its_limits() {
 #[tokio::test(start_paused = true)]
 async fn hanging_writes_do_not_undo_a_migration() {
     for is_fenced in [false, true] {
-        let World { metasrv, nodes, regions, .. } = World::start().await;
-        if is_fenced {
-            metasrv.enable_fencing();
-            metasrv.advance(2 * SECOND).await;
-        }
+        let World { metasrv, nodes, regions, .. } =
+            World::start_on(Memory::default().fencing(is_fenced), NodeOptions::default()).await;
+        metasrv.advance(2 * SECOND).await;
         let writes = [(); 16].map(|()| spawn_increment(&nodes[0], "a", 60 * SECOND));
         let began = Instant::now();
         metasrv.move_region(regions[0], 2).await.unwrap();

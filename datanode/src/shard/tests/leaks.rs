@@ -41,8 +41,7 @@ async fn an_error_of_the_store_keeps_its_kind_and_loses_its_text() {
 #[tokio::test(start_paused = true)]
 async fn a_read_and_a_reload_lose_the_text_of_the_store() {
     let World { nodes, stores, metasrv, .. } =
-        World::start_on(Memory::with_check(), NodeOptions::default()).await;
-    metasrv.enable_fencing();
+        World::start_on(Memory::with_check().fencing(true), NodeOptions::default()).await;
     metasrv.advance(2 * SECOND).await;
     let write = nodes[0].write("a", async |_| {
         stores[0].link().failure = Some(Error::Unknown(SECRET.to_owned()));

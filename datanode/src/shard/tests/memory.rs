@@ -55,6 +55,8 @@ pub struct Link {
 pub struct Memory {
     database: Arc<Mutex<Database>>,
     link: Arc<Mutex<Link>>,
+    /// Whether nodes may write past their leases.
+    fences: bool,
     has_check: bool,
     has_log: bool,
     /// Whether the store adopts rewinds, or `None` if it has no serials.
@@ -77,6 +79,10 @@ pub struct Tx {
 }
 
 impl Memory {
+    pub fn fencing(self, fences: bool) -> Memory {
+        Memory { fences, ..self }
+    }
+
     pub fn with_check() -> Memory {
         Memory { has_check: true, ..Memory::default() }
     }
@@ -133,6 +139,10 @@ impl Store for Memory {
 
     fn id(&self) -> String {
         "memory".to_owned()
+    }
+
+    fn writes_until_refused(&self) -> bool {
+        self.fences
     }
 
     async fn raise(&self, claim: Claim) -> Result<()> {

@@ -11,9 +11,7 @@
 {{- $file := dict "metasrv.toml" (.Files.Get "kubernetes/base/metasrv/metasrv.toml") }}
 {{- $_ := include "metasrv.configMap" (list $objects "metasrv-config" $file) | set (first $pod.volumes).configMap "name" }}
 {{- if not .Values.tls.enabled }}{{ include "metasrv.patch" (list $ $set "plaintext/metasrv.yaml") }}{{ end }}
-{{- /* The reference datanodes fence, so an installation with them starts in fencing mode. */}}
-{{- $settings := ternary (dict "initial-fencing" "on") dict .Values.datanodes.enabled }}
-{{- range $name, $value := .Values.settings }}{{ $_ := set $settings $name $value }}{{ end }}
+{{- $settings := deepCopy (.Values.settings | default dict) }}
 {{- if not .Values.tls.enabled }}{{ $_ := unset $settings "allow-plaintext" }}{{ end }}
 {{- range $name, $value := $settings }}
   {{- $variable := dict "name" (print "METASRV_" (upper $name | replace "-" "_")) "value" (kindIs "string" $value | ternary $value (toJson $value)) }}

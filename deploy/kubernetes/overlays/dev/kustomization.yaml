@@ -14,11 +14,6 @@ configMapGenerator:
       - endpoints=http://etcd-0:2379,http://etcd-1:2379,http://etcd-2:2379
 components:
   - ../../components/plaintext
-patches:
-  # The reference datanodes' storage rejects stale writers, so fencing mode is safe. This applies only to a new installation.
-  - target: {kind: StatefulSet, name: metasrv}
-    patch: |
-      - {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: METASRV_INITIAL_FENCING, value: "on"}}
 images:
   - {name: metasrv, newName: metasrv, newTag: dev}
   - {name: etcd, newName: quay.io/coreos/etcd, newTag: v3.5.37}

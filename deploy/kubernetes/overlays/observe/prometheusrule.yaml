@@ -23,7 +23,7 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: 'metasrv has no leader.'
-            description: 'No failover can run. Without fencing mode, regions become read-only when their leases expire. Run `metactl status`.'
+            description: 'No failover can run. On storages that use leases, regions become read-only when their leases expire. Run `metactl status`.'
             runbook_url: docs/runbook.md#metasrvnoleader
         - alert: MetasrvLeaderChanges
           expr: 'max by (job, namespace, cluster, env, installation) (metasrv_term) - max by (job, namespace, cluster, env, installation) (metasrv_term offset 15m) > 4'
@@ -107,7 +107,7 @@ spec:
             description: 'If a datanode dies now, its regions stay without a writer. Run `metactl failover show`.'
             runbook_url: docs/runbook.md#metasrvfailoverspaused
         - alert: MetasrvConditionBad
-          expr: 'max by (job, namespace, cluster, env, installation, condition) (metasrv_conditions{condition!~"duplicate_replica_name|storage_not_named|etcd_version|start_failed|stale_addresses|storage_changed|storage_copied|keyspace_spans_storages|no_successor|outside_zones|port_unreachable|node_impaired|writes_stuck|storage_down|fleet_uneven|balance_blocked|lease_bound_datanodes|sharding_fails|followers_missing|requests_fail|region_quarantined|etcd_member_down|etcd_growing|certificate_expires|name_lookup_slow|store_limits|leader_overloaded|key_rules_differ|crash_loop"}) > 0'
+          expr: 'max by (job, namespace, cluster, env, installation, condition) (metasrv_conditions{condition!~"duplicate_replica_name|storage_not_named|etcd_version|start_failed|stale_addresses|storage_changed|storage_copied|keyspace_spans_storages|no_successor|outside_zones|port_unreachable|node_impaired|writes_stuck|storage_down|fleet_uneven|balance_blocked|sharding_fails|followers_missing|requests_fail|region_quarantined|etcd_member_down|etcd_growing|certificate_expires|name_lookup_slow|store_limits|leader_overloaded|key_rules_differ|crash_loop"}) > 0'
           for: 1m
           labels: {severity: critical}
           annotations:

@@ -67,7 +67,6 @@ pub fn check(settings: &mut Settings, problems: Vec<Problem>, purpose: ConfigPur
     let etcd_compaction = checker.switch("etcd-compaction");
     let adaptive_lease = checker.switch("adaptive-lease");
     let installation = checker.installation();
-    let initial_fencing = checker.switch("initial-fencing");
     let unnamed_storage = checker.unnamed_storage();
     let balance_delay = checker.duration("balance-delay");
     let follower_replace_after = checker.duration("follower-replace-after");
@@ -96,7 +95,6 @@ pub fn check(settings: &mut Settings, problems: Vec<Problem>, purpose: ConfigPur
             renewal_lane,
             etcd_compaction,
             adaptive_lease,
-            initial_fencing,
             installation,
             unnamed_storage,
             console,

@@ -10,6 +10,9 @@ use toml::Value as Toml;
 
 use super::setting::{PROGRAM, SETTINGS};
 
+/// A key without effect, which `metactl init` of release 0.1.4 has written into the file of every replica.
+const RETIRED: &str = "initial-fencing";
+
 /// Returns the values in a settings file, by setting name. Appends errors in individual entries to
 /// `problems`.
 ///
@@ -33,7 +36,7 @@ pub(super) fn read(
         wrong(format!("is not valid TOML: {}{hint}", error.to_string().trim_end()))
     })?;
     let mut values = BTreeMap::new();
-    for (key, value) in table {
+    for (key, value) in table.into_iter().filter(|(key, _)| key != RETIRED) {
         let subject = format!("{key} (file {})", path.display());
         let Some(setting) = PROGRAM.named(&key) else {
             let rule = match suggest_setting(&key) {

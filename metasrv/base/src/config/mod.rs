@@ -57,8 +57,6 @@ pub struct Config {
     pub etcd_compaction: bool,
     /// Whether the leader may lengthen region leases under load.
     pub adaptive_lease: bool,
-    /// Whether a new installation starts with fencing mode on.
-    pub initial_fencing: bool,
     /// Id of the storage that all datanodes share which report none. `None` if each has its own.
     pub unnamed_storage: Option<String>,
     /// Settings of the web console.

@@ -141,12 +141,6 @@ pub const SETTINGS: &[Setting] = &[
          begins with them",
     ),
     setting(
-        "initial-fencing",
-        "on|off",
-        Some("off"),
-        "Start a new installation with fencing mode on. Has no effect on an existing installation",
-    ),
-    setting(
         "unnamed-storage",
         "ID",
         None,

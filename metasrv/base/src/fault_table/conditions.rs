@@ -211,11 +211,6 @@ kinds! {
     FollowersMissing = "followers_missing" Warning
         "regions have fewer warm followers than wanted"
         "Start the datanodes that are down, or add a datanode that uses the regions' storage.";
-    /// Fencing mode is on, but some datanodes still stop writing when their leases expire.
-    LeaseBoundDatanodes = "lease_bound_datanodes" Warning
-        "datanodes depend on leases although fencing mode is on"
-        "Return true from RegionServer::writes_until_refused in your datanode, once its storage passes \
-         fencing::test.";
     /// Automatic sharding keeps failing to split, merge or move a region.
     ShardingFails = "sharding_fails" Warning
         "automatic sharding keeps failing"

@@ -4,11 +4,11 @@ import * as actions from "./actions.js";
 import { chart } from "./chart.js";
 import { h } from "./dom.js";
 import { followerCounts } from "./followers.js";
-import { bytes, capital, clock, rate, span } from "./format.js";
+import { bytes, clock, rate, span } from "./format.js";
 import { groups } from "./history.js";
 import { hasReplicas, live } from "./live.js";
 import { fleet } from "./nodes.js";
-import { badge, card, command, facts, link, prose } from "./parts.js";
+import { badge, card, facts, link, prose } from "./parts.js";
 import { playground } from "./playground.js";
 import { moving } from "./procedures.js";
 import { isDown, replicas } from "./replicas.js";
@@ -37,22 +37,14 @@ function standbys({ members = [], leader, etcd }) {
   return [h("strong", members.filter(isReady).map((member) => member.name).join(", ") || "none"), down];
 }
 
-const FENCING_STATES = { begins: "switching on", ends: "switching off" };
-
 function fencingState({ fencing }) {
   if (!fencing) return h("span.dim", "unknown");
-  return [h("strong", FENCING_STATES[fencing.state] ?? fencing.state), fencing.command && h("small", "can be switched on")];
+  return [h("strong", `${fencing.fencing_storages} of ${fencing.fencing_storages + fencing.leased_storages}`), h("small", "storages")];
 }
 
-/** Renders what fencing mode does, or what it would gain. */
+/** Renders the kind of each storage. */
 function fencingCard({ fencing }) {
-  const text = fencing?.text && h("p", prose(capital(fencing.text)));
-  return text &&
-    card(
-      { id: "fencing", title: `Fencing mode is ${FENCING_STATES[fencing.state] ?? fencing.state}` },
-      text,
-      fencing.command && command(fencing.command),
-    );
+  return fencing && card({ id: "fencing", title: "Storages" }, h("p", fencing.text));
 }
 
 function store({ etcd, causes }) {
@@ -74,7 +66,7 @@ function summary(overview) {
     ["etcd", store(overview)],
     load("Write load", "wcus_per_second"),
     load("Read load", "rcus_per_second"),
-    ["Fencing mode", fencingState(overview)],
+    ["Fencing", fencingState(overview)],
     followers_wanted > 0 && ["Followers", followerCounts(followers_wanted, followers_warm, follower_lag_ms)],
   ];
   return h("section.card", { id: "summary", "aria-label": "Leader, etcd and load" }, facts(pairs));

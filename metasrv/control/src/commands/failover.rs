@@ -138,12 +138,12 @@ impl Command for AssessKeyspaceRequest {
     }
 }
 
-/// Shows whether the leader relies on storages to fence old writers, or switches that on or off.
+/// Shows which storages fence, or returns one to leases.
 impl Command for FencingRequest {
     type Response = FencingResponse;
 
     fn run(self, state: &mut ControlState, reply: Reply<FencingResponse>, _: BootTime) {
-        state.monitors.fencing.handle(&state.cx, &self, reply);
+        state.monitors.fencing.handle(&state.cx, self, reply);
     }
 }
 

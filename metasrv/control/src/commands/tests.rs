@@ -58,6 +58,8 @@ struct World {
     clock: Arc<dyn Clock>,
     /// The storage id that each datanode reports. A datanode without an entry reports none.
     storages: BTreeMap<u64, &'static str>,
+    /// The datanodes that confirm their reads, and so fence.
+    fencers: Vec<u64>,
     /// The storage instance that each datanode reports.
     instances: BTreeMap<u64, &'static str>,
     /// Number of restarts of each datanode.
@@ -173,6 +175,7 @@ impl World {
             streams: Vec::new(),
             clock,
             storages,
+            fencers: Vec::new(),
             instances,
             restarts,
             leader,
@@ -199,7 +202,9 @@ impl World {
                 [&self.storages, &self.instances].map(|it| it.get(&id).copied().unwrap_or_default());
             let abilities =
                 Abilities { fences: !storage.is_empty(), supports_ranges: true, ..Default::default() };
-            let handshake = Handshake { storage, instance, abilities, ..Default::default() };
+            let writes_until_refused = Some(self.fencers.contains(&id));
+            let handshake =
+                Handshake { storage, instance, abilities, writes_until_refused, ..Default::default() };
             let (process, addr) = (self.process(id), format!("h:{id}"));
             let identity = leader.registrar().identify(&node(id), process, &addr, handshake, timeout).await;
             // A restarted process waits for its predecessor, and a possible storage copy waits for the
@@ -207,6 +212,7 @@ impl World {
             let may_wait = process.epoch > 7 || !handshake.instance.is_empty();
             assert!(identity == ProcessStatus::Current || may_wait, "{identity:?}");
             leader.reports().on_heartbeat(&node(id), Some(process), &addr, None, self.clock.now(), 1);
+            leader.fencing().note_connected(&node(id)).await;
         }
     }
 

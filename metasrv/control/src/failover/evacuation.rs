@@ -1,6 +1,6 @@
 //! Fails over the regions of impaired datanodes, as [`metasrv_core::failover::plan_evacuation`] decides.
 //!
-//! Without `metactl fencing on`, a region's lease must expire first. This module withholds such leases, and
+//! On a storage that uses leases, a region's lease must expire first. This module withholds such leases, and
 //! renews them again if the datanode recovers or a guard holds the evacuation.
 
 use std::collections::BTreeMap;

@@ -1,6 +1,6 @@
 //! Fences the last writer of a dropped region in its storage, and records the drop there.
 //!
-//! With fencing on, a partitioned datanode never learns of a drop, and would keep acknowledging writes that
+//! On a storage that fences, a partitioned datanode never learns of a drop, and would keep acknowledging writes that
 //! are never read. So a datanode with the same storage opens the region under a higher epoch, which no route
 //! will ever have. That datanode gets no lease for the region, and its next heartbeat response closes it.
 

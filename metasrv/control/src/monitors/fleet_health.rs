@@ -1,7 +1,7 @@
 //! Counts the silent datanodes of each [pool](metasrv_core::pool), passes the counts to the pool's failover brake, and
 //! reports the brakes' states.
 //!
-//! In fencing mode, datanodes that fail together are detected one after another. A datanode whose regions have moved
+//! On a storage that fences, datanodes that fail together are detected one after another. A datanode whose regions have moved
 //! therefore still counts until it has been silent for a whole lease, as it would without that mode.
 //!
 //! A count walks all nodes, and the control loop ticks hundreds of times per second during a drain. So the
@@ -20,7 +20,7 @@ use metasrv_core::time::BootTime;
 use metasrv_proto::admin::StoredEvent;
 use metasrv_store::schema::event;
 
-use super::{fencing, presence};
+use super::presence;
 use crate::context::pools::Loss;
 use crate::context::settings::OperatorSettings;
 use crate::context::{Context, TICK_INTERVAL};
@@ -69,7 +69,6 @@ impl FleetMonitor {
         if now >= self.check_at {
             self.check_at = now + cx.leader.nodes().walk_interval(CHECK_INTERVAL).max(cx.walk_gap() * 5);
             cx.leader.registrar().check_storage_copies(now);
-            fencing::report_lease_bound(&cx.leader, now);
         }
         self.report_brake(cx, now);
         self.is_recount_wanted.then_some(due_at)

@@ -24,7 +24,7 @@ use crate::context::Context;
 /// The state of all monitors. The controller ticks them in a fixed order.
 pub struct Monitors {
     pub settings: settings_upkeep::SettingsUpkeep,
-    pub fencing: fencing::FencingSwitch,
+    pub fencing: fencing::StorageReleases,
     pub udp_silence: udp_silence::UdpSilence,
     pub ports: ports::PortProber,
     pub fleet_health: fleet_health::FleetMonitor,

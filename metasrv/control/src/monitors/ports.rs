@@ -127,7 +127,7 @@ impl PortProber {
     /// Starts the probes that are due and could change the state of a port. If the last search was too recent,
     /// returns the time at which the caller must tick again.
     pub fn tick(&mut self, cx: &Context, now: BootTime) -> Option<BootTime> {
-        if !cx.leader.fencing().is_relied_on() {
+        if !cx.leader.fencing().has_any() {
             return None;
         }
         if now < self.next_walk {
@@ -141,7 +141,7 @@ impl PortProber {
         let is_shedding = cx.leader.pacing().is_shedding();
         let datanodes = cx.leader.nodes().datanodes();
         let mut due: Vec<(bool, NodeKey)> = datanodes
-            .filter(|entry| cx.leader.fencing().is_relied_on_for(entry.storage.id()))
+            .filter(|entry| cx.leader.fencing().is_storage_fenced(entry))
             // Only a refusal can count in an overload, and a process that has a stream has not exited.
             .filter(|it| {
                 !is_shedding || !it.liveness.has_stream() || it.liveness.port() != ProbeState::Responsive

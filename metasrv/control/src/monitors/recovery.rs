@@ -179,7 +179,9 @@ async fn run_round(
             !is_rolled_back && !is_compared && state.is_bucket && state.is_awaited && is_early;
         // The regions had leases until they were marked, and the comparison may give their keys to others.
         let has_writers = |fences: bool| {
-            is_rolled_back && is_leased && !(fences && leader.fencing().is_relied_on_for(storage))
+            is_rolled_back
+                && is_leased
+                && !(fences && leader.fencing().needs_no_leases(|id| id == &**storage))
         };
         let mut comparison = StorageComparison { leader, mailbox, storage, record: &mut record };
         let result = match state.access {

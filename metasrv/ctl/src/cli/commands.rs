@@ -438,21 +438,17 @@ pub enum FailoverCommand {
 /// The subcommands of `metactl fencing`.
 #[derive(Subcommand)]
 pub enum FencingCommand {
-    /// Show whether fencing mode is on and, if not, the benefit of turning it on
+    /// Show which storages fence and which use leases, and why
     Show,
-    /// Turn fencing mode on, so that writes continue while metasrv or etcd is down
+    /// Return a storage to leases, and vouch that its datanodes that fenced have ended
     ///
-    /// The mode applies to each storage that rejects writers with an older epoch. The command waits up to
-    /// 8 s for the datanodes to confirm the change.
-    On {
-        /// The reason to record in the event log.
-        #[command(flatten)]
-        why: ReasonArg,
-    },
-    /// Turn fencing mode off, so that datanodes stop writing when their leases expire
-    ///
-    /// The command waits up to 8 s for the datanodes to confirm the change.
-    Off {
+    /// A storage returns to leases by itself when a datanode that does not fence joins, and each earlier process is
+    /// proven to have ended. Use this command if one has ended without proof. If that process is only cut off, it keeps
+    /// writing beside its successor.
+    Release {
+        /// The storage's id, as `metactl fencing show` prints it
+        #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        storage: String,
         /// The reason to record in the event log.
         #[command(flatten)]
         why: ReasonArg,

@@ -92,9 +92,7 @@ failover pause --for 30m --reason 'switch upgrade'
 failover resume
 failover resume --for 10m
 fencing show
-fencing on --dry-run
-fencing on
-fencing off
+fencing release rooms --reason 'web-3 is powered off'
 maintenance on --reason 'network work'
 maintenance off
 balance show

@@ -126,7 +126,7 @@ pub enum Command {
         #[command(subcommand)]
         command: FailoverCommand,
     },
-    /// Show or set fencing mode (writes continue without metasrv)
+    /// Show which storages fence and which use leases
     Fencing {
         /// The `fencing` subcommand to run.
         #[command(subcommand)]

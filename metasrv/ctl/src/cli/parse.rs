@@ -116,10 +116,8 @@ pub fn command() -> clap::Command {
         .help("Show what the command would do, and change nothing");
     Cli::command().mut_subcommands(|first| {
         let changes = !READ_ONLY_COMMANDS.contains(&first.get_name());
-        let is_fencing = first.get_name() == "fencing";
         first.mut_subcommands(|second| {
-            let has_dry_run = (changes && DRY_RUN_COMMANDS.contains(&second.get_name()))
-                || (is_fencing && second.get_name() != "show");
+            let has_dry_run = changes && DRY_RUN_COMMANDS.contains(&second.get_name());
             let alias = [("list", "ls"), ("show", "describe"), ("migrate", "move")]
                 .into_iter()
                 .find(|it| it.0 == second.get_name());
@@ -224,8 +222,7 @@ mod tests {
 
     #[test]
     fn a_dry_run_is_told_from_the_command_itself() {
-        for line in ["drain 3", "move 7", "region drop 7", "keyspace drop a", "leader transfer", "fencing on"]
-        {
+        for line in ["drain 3", "move 7", "region drop 7", "keyspace drop a", "leader transfer"] {
             let [real, dry] = ["", " --dry-run"].map(|flag| parse(words(&format!("{line}{flag}"))).unwrap());
             assert!(!real.dry_run && dry.dry_run, "{line}");
         }

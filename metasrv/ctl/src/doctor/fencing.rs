@@ -1,4 +1,4 @@
-//! The `doctor` checks that show how fast a failover is: fencing mode, and the probes of the datanodes' ports.
+//! The `doctor` checks that show how fast a failover is: the kinds of the storages, and the probes of the datanodes' ports.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +10,10 @@ use super::CheckOutcome;
 use super::evidence::Evidence;
 use super::fleet::name_datanodes;
 
-/// Reports the state of fencing mode. Returns `None` without a leader.
+/// Reports the kinds of the storages. Returns `None` without a leader.
 pub fn check_fencing(evidence: &Evidence) -> Option<CheckOutcome> {
     let summary = evidence.survey.leader()?.fencing.as_ref()?;
-    Some(CheckOutcome::ok("fencing", FencingRow::from(summary).describe()))
+    Some(CheckOutcome::ok("fencing", FencingRow::from(summary).text))
 }
 
 /// Reports the state of the live datanodes' port probes, and warns of ports behind a proxy. Returns `None` if

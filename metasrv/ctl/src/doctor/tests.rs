@@ -402,15 +402,14 @@ fn a_missing_replica_is_a_fault_for_an_hour_and_then_a_warning() {
 }
 
 #[test]
-fn fencing_mode_and_the_port_probe_are_shown_and_a_proxy_is_a_warning() {
+fn the_storages_and_the_port_probe_are_shown_and_a_proxy_is_a_warning() {
     let mut evidence = healthy();
-    let fencing =
-        FencingSummary { state: "on".to_owned(), available: false, lease_ms: 5_000, exempt_storages: 0 };
+    let fencing = FencingSummary::default();
     evidence.survey.replicas[0].status.as_mut().unwrap().fencing = Some(fencing);
     node(&mut evidence).port_probe = "verified".to_owned();
     let screen = unwrapped(&evidence);
     assert!(
-        screen.contains("NOTE fencing: on.") && screen.contains("NOTE port_probe: datanode 1: "),
+        screen.contains("NOTE fencing: No datanode") && screen.contains("NOTE port_probe: datanode 1: "),
         "{screen}"
     );
     node(&mut evidence).port_probe = "proxied".to_owned();

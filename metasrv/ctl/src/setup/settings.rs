@@ -123,7 +123,6 @@ fn replica(plan: &Plan, host: &HostName) -> Vec<(&'static str, String)> {
         ("grpc-addr", format!("[::]:{REPLICA_PORT}")),
         ("http-addr", format!("[::]:{REPLICA_HTTP_PORT}")),
         ("advertise-addr", host.at(REPLICA_PORT)),
-        ("initial-fencing", "on".to_owned()),
         ("tls-ca", installed_path("ca.pem")),
         ("tls-certificate", installed_path("replica.pem")),
         ("tls-key", installed_path("replica.key")),

@@ -48,15 +48,6 @@ pub enum RegistrarRequest {
         /// The regions and epochs that the node reported.
         held: Vec<Reported>,
     },
-    /// Exempts a storage from fencing mode, unless it is in use.
-    Exempt {
-        /// Id of the storage.
-        storage: String,
-        /// Dropped when the request has been processed.
-        done: oneshot::Sender<()>,
-    },
-    /// Ends the exemption of the storage with this id, unless it is still needed.
-    EndExemption(String),
     /// Raises the term counter to a term that a node has seen.
     RaiseTerm(Term),
 }
@@ -68,8 +59,6 @@ impl RegistrarRequest {
             RegistrarRequest::RaiseAbove { node, .. } => Some(*node),
             RegistrarRequest::Ended { .. }
             | RegistrarRequest::RenameStorage { .. }
-            | RegistrarRequest::Exempt { .. }
-            | RegistrarRequest::EndExemption(_)
             | RegistrarRequest::RaiseTerm(_) => None,
         }
     }

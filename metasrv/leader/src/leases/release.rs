@@ -46,13 +46,13 @@ impl Leases {
         }
     }
 
-    /// Returns whether a region may move while its source node is still writing. This requires that fencing
-    /// is on and that the target uses the storage that holds the region's data.
+    /// Returns whether a region may move while its source node is still writing. This requires that both
+    /// nodes fence, and that the target uses the storage that holds the region's data.
     pub fn can_move_by_fencing(&self, from: &NodeKey, to: &NodeKey, region: RegionId) -> bool {
-        let storage = self.nodes.get(to).map(|entry| Arc::clone(entry.storage.id())).unwrap_or_default();
-        self.fencing.allows_writes_past_lease(&storage)
-            && !storage.is_empty()
-            && self.nodes.get(from).is_some_and(|entry| *entry.storage_of(region) == *storage)
+        let target = self.nodes.get(to).filter(|entry| self.fencing.allows_writes_past_lease(entry));
+        let Some(storage) = target.map(|entry| Arc::clone(entry.storage.id())) else { return false };
+        let source = self.nodes.get(from).filter(|entry| self.fencing.is_storage_fenced(entry));
+        source.is_some_and(|entry| *entry.storage_of(region) == *storage)
     }
 }
 

@@ -93,7 +93,7 @@ impl Leases {
     }
 
     fn may_write(&self, node: &Node, now: BootTime) -> bool {
-        self.fencing.is_relied_on_for(node.storage.id())
+        self.fencing.is_storage_fenced(node)
             || match node.process.holder().last_grant() {
                 Some(at) => self.term.leadership.lease_lengths().lasts(at, now),
                 None => now < self.term.leadership.old_leases_expired_at() && !node.process.is_held_back(),

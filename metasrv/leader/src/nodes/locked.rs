@@ -4,13 +4,12 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use dashmap::mapref::one::RefMut;
-use metasrv_core::id::{Incarnation, NodeKey, RegionId};
+use metasrv_core::id::{NodeKey, RegionId};
 use metasrv_core::impairment::PortSurvey;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::KeyspaceRules;
 
 use super::node::Node;
-use super::past_lease::PastLeaseTracker;
 use super::port::ProbeState;
 use super::write_health::{PortCheck, Standing};
 
@@ -116,16 +115,6 @@ impl LockedNode<'_> {
     /// Sets what a sidecar is told of its keyspace's rules. Returns whether that has changed.
     pub fn set_keyspace_rules(&mut self, rules: &Arc<KeyspaceRules>) -> bool {
         self.0.health.set_keyspace_rules(rules)
-    }
-
-    /// Marks a barrier to `process` as in flight, if one is due. Returns whether the caller must send it.
-    pub fn begin_barrier(&mut self, process: Incarnation) -> bool {
-        self.0.process.barrier_of(process).is_some_and(PastLeaseTracker::begin_barrier)
-    }
-
-    /// Records the result of that barrier.
-    pub fn end_barrier(&mut self, process: Incarnation, replied: bool) {
-        self.0.process.barrier_of(process).into_iter().for_each(|tracker| tracker.end_barrier(replied));
     }
 
     /// Forgets the load of the regions that have moved away.

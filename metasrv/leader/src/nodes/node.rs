@@ -221,7 +221,7 @@ impl Node {
         let process = Incarnation { epoch: record.node_epoch, nonce: record.incarnation_nonce };
         let is_first = self.process.current().is_none();
         self.history.record_process(is_first, !is_first && !self.process.is_leaving(), now);
-        self.process.admit(process, record.directory_lock.clone(), revision);
+        self.process.admit(process, record, revision);
         self.labels.record_restart(process);
         self.liveness.record_restart();
         self.health.record_restart();

@@ -9,7 +9,6 @@ use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{DirectoryLock, NodeRecord};
 
 use super::lease_key::LeaseKey;
-use super::past_lease::PastLeaseTracker;
 
 /// The abilities that a process declares in its handshake.
 #[derive(Clone, Copy, Default, Debug)]
@@ -47,7 +46,7 @@ pub struct Process {
     is_recording: bool,
     is_leaving: bool,
     writes_past_lease: bool,
-    past_lease: PastLeaseTracker,
+    fences: Option<bool>,
     abilities: Abilities,
     /// Whether a process of the node has connected in this term.
     has_declared: bool,
@@ -74,8 +73,8 @@ impl Process {
         is_leaving: bool,
         /// Whether the process reports that it keeps writing after its leases expire.
         writes_past_lease: bool,
-        /// Whether that report is up to date, and whether the process supports that mode.
-        past_lease: &PastLeaseTracker,
+        /// Whether the process [fences](metasrv_core::storage_kind). `None` if its record does not tell, until it connects.
+        fences: Option<bool>,
         /// The abilities of the process.
         abilities: Abilities,
         /// The mod revision of the node's [`NodeRecord`]. 0 if there is no record.
@@ -129,7 +128,7 @@ impl Process {
         let process = Incarnation { epoch: record.node_epoch, nonce: record.incarnation_nonce };
         self.adopt_record(revision, Some(Holder::recorded(process)));
         self.directory_lock = record.directory_lock.clone().map(Box::new);
-        self.past_lease = PastLeaseTracker::inherited();
+        self.fences = if record.storage.is_empty() { Some(false) } else { record.fences };
         if !record.ended.is_empty() {
             self.holder.certify_end(process);
             self.record_exit(process, revision);
@@ -167,18 +166,20 @@ impl Process {
     }
 
     /// Makes `process` the recorded one, after the store has committed it at `revision`.
-    pub(super) fn admit(&mut self, process: Incarnation, lock: Option<DirectoryLock>, revision: i64) {
+    pub(super) fn admit(&mut self, process: Incarnation, record: &NodeRecord, revision: i64) {
+        let lock = record.directory_lock.clone();
         self.holder.record(process);
         self.end_hold();
         (self.record_revision, self.exit_proof, self.directory_lock) = (revision, None, lock.map(Box::new));
         (self.is_recording, self.is_leaving, self.writes_past_lease) = (false, false, false);
-        (self.abilities.fences, self.past_lease) = (false, PastLeaseTracker::default());
+        (self.abilities.fences, self.fences) = (false, record.fences);
     }
 
     /// Records the handshake of the recorded process.
-    pub(crate) fn declare(&mut self, abilities: Abilities, can_write_past_lease: Option<bool>) {
+    pub(crate) fn declare(&mut self, abilities: Abilities, fences: bool) {
         (self.abilities, self.has_declared) = (abilities, true);
-        self.past_lease.declare(can_write_past_lease);
+        // The next leader judges the process by its record, so it never gains what that denies.
+        self.fences = Some(fences && self.fences != Some(false));
     }
 
     /// Records that `process` was refused as a duplicate. Returns whether that is its first refusal.
@@ -220,7 +221,7 @@ impl Process {
 
     /// Returns whether the process has declared that its storage rejects older writers, and that it needs no leases there.
     pub(crate) fn declares_fencing(&self) -> bool {
-        self.abilities.fences && self.past_lease.is_supported()
+        self.abilities.fences && self.fences == Some(true)
     }
 
     /// Returns the state of the process during a hold.
@@ -244,15 +245,5 @@ impl Process {
     /// Records whether a heartbeat of the recorded process says that it writes past its leases.
     pub(crate) fn report_past_lease(&mut self, writes_past_lease: bool) {
         self.writes_past_lease = writes_past_lease;
-    }
-
-    /// Records whether a response lets the process write past its leases.
-    pub(crate) fn allow_past_lease(&mut self, _: &LeaseKey, allowed: bool) {
-        self.past_lease.record_heartbeat(self.writes_past_lease, allowed);
-    }
-
-    /// Returns the tracker of `process` for the exchange of a barrier, unless that process was replaced.
-    pub(super) fn barrier_of(&mut self, process: Incarnation) -> Option<&mut PastLeaseTracker> {
-        (self.current() == Some(process)).then_some(&mut self.past_lease)
     }
 }

@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 use super::Registrar;
 use super::storage_index::StorageIndex;
 use crate::channels::{PendingProcess, RegistrarRequest};
+use crate::fencing::NotAdmitted;
 use crate::nodes::{Abilities, Node};
 
 /// The admission status of a process that identifies itself to the leader.
@@ -52,11 +53,16 @@ pub struct Handshake<'a> {
 }
 
 impl Handshake<'_> {
+    /// Returns whether the process declares that its storage rejects older epochs, and that its reads are confirmed.
+    pub fn fences(&self) -> bool {
+        self.abilities.fences && self.writes_until_refused == Some(true)
+    }
+
     /// Copies the capabilities of the node's current process to the node's entry.
     fn apply_to(&self, key: &NodeKey, node: &mut Node, storages: &StorageIndex) {
-        node.process.declare(self.abilities, self.writes_until_refused);
+        node.process.declare(self.abilities, self.fences());
         if node.storage.instance().is_empty() && !self.instance.is_empty() {
-            // A leader of an older version recorded the process without a storage instance.
+            // An earlier release has recorded the process without a storage instance.
             node.storage.record_instance(self.instance);
             storages.update(key, node);
         }
@@ -94,18 +100,7 @@ impl Registrar {
                 self.term.writer.sidecar_names().insert(node, handshake.sidecar_name.map(str::to_owned));
             }
             let now = self.term.now();
-            // A successor that waits for the store repeats this call with each heartbeat. Report the exit only once.
-            if lock_proves_exit(&entry, process, lock)
-                && let Some(ended) = entry.process.record_lock_taken(process)
-            {
-                self.term.leadership.hold().record_exit(*node, ended, now);
-                let how = "a new process holds the lock on its data directory";
-                self.term.writer.record_event(event::process_ended(node, how));
-                tracing::info!(
-                    term = %self.term.number(), %node, node_epoch = process.epoch, ended = ended.epoch,
-                    "restarted datanode holds the data directory lock, so its previous process has exited"
-                );
-            }
+            self.note_lock((node, &mut entry), process, lock);
             // There is no need to wait for the predecessor's leases if the storage rejects its writes.
             let is_free = entry.regions.is_empty() || self.fencing.is_storage_fenced(&entry);
             let holds = if is_free { Holds::Nothing } else { Holds::Regions };
@@ -143,6 +138,7 @@ impl Registrar {
                         storage: handshake.storage.to_owned(),
                         storage_instance: handshake.instance.to_owned(),
                         storage_location: handshake.location.to_owned(),
+                        fences: Some(handshake.fences()),
                         ..self.new_record(process)
                     };
                     let pending = Box::new(PendingProcess { node: *node, process, record, done });
@@ -163,6 +159,62 @@ impl Registrar {
             }
             Ok(Err(_)) | Err(_) => ProcessStatus::Waiting,
         }
+    }
+
+    /// Records the exit of a node's process if a newer one holds its directory lock.
+    fn note_lock(
+        &self,
+        (node, entry): (&NodeKey, &mut Node),
+        process: Incarnation,
+        lock: Option<&DirectoryLock>,
+    ) {
+        // A successor that waits for the store repeats this call with each heartbeat. Report the exit only once.
+        if lock_proves_exit(entry, process, lock)
+            && let Some(ended) = entry.process.record_lock_taken(process)
+        {
+            self.term.leadership.hold().record_exit(*node, ended, self.term.now());
+            let how = "a new process holds the lock on its data directory";
+            self.term.writer.record_event(event::process_ended(node, how));
+            tracing::info!(
+                term = %self.term.number(), %node, node_epoch = process.epoch, ended = ended.epoch,
+                "restarted datanode holds the data directory lock, so its previous process has exited"
+            );
+        }
+    }
+
+    /// Checks that a datanode's storage admits its process. Changes nothing.
+    ///
+    /// # Errors
+    /// The process does not fence, and its storage does.
+    pub fn check_kind(&self, node: &NodeKey, handshake: Handshake<'_>) -> Result<(), NotAdmitted> {
+        if node.role != Role::Datanode || handshake.fences() {
+            return Ok(());
+        }
+        match handshake.storage {
+            "" if self.fencing.admits_all() => Ok(()),
+            "" => self.fencing.check_unfenced(&self.nodes.storage_id(node, ""), false),
+            storage => self.fencing.check_unfenced(storage, handshake.abilities.fences),
+        }
+    }
+
+    /// Like [`Registrar::check_kind`], but returns the storage to leases first if that is safe.
+    ///
+    /// # Errors
+    /// The process does not fence, and another one may still write past its lease.
+    pub async fn admit_kind(
+        &self,
+        node: &NodeKey,
+        process: Incarnation,
+        handshake: Handshake<'_>,
+    ) -> Result<(), NotAdmitted> {
+        if self.check_kind(node, handshake).is_ok() {
+            return Ok(());
+        }
+        if let Some(mut entry) = self.nodes.get_mut(node) {
+            self.note_lock((node, &mut entry), process, handshake.lock);
+        }
+        let storage = self.nodes.storage_id(node, handshake.storage);
+        Box::pin(self.fencing.admit_unfenced(&storage, handshake.abilities.fences)).await
     }
 
     /// Records that the process with this nonce is shutting down, if it is the node's recorded process.

@@ -29,6 +29,7 @@ impl Registrar {
         events: Vec<StoredEvent>,
     ) -> Result<i64, RelocateError> {
         let recorded = self.nodes.get(node).map_or(0, |entry| entry.process.record_revision());
+        self.fencing.record_lost_writers(&[*node]).await?;
         let mut writes = vec![order];
         if recorded != 0 {
             let change = Change::Delete { key: self.term.keys().node(node) };
@@ -63,6 +64,7 @@ impl Registrar {
             self.storages.remove(node);
             self.term.writer.sidecar_names().retire(node);
         }
+        self.fencing.note_removal();
         Ok(revision)
     }
 
@@ -97,6 +99,7 @@ impl Registrar {
         // The lock keeps the registrar from recording processes. A node that returns now is unknown, so it is
         // recorded again before any grant.
         let _serial = self.routes.lock().await;
+        self.fencing.record_lost_writers(departed).await?;
         let (listening, now) = (self.nodes.silence_clock(), self.term.now());
         let is_gone = |node: &Node| {
             // A process that was just recorded counts as lost until its first heartbeat.
@@ -132,6 +135,7 @@ impl Registrar {
             self.term.writer.queue_node_deletions(node);
             tracing::info!(term = %self.term.number(), %node, "removed a datanode that has no regions and is gone");
         }
+        self.fencing.note_removal();
         Ok(())
     }
 }

@@ -23,7 +23,6 @@ use metasrv_store::store::{Change, Record, StoreError};
 
 use super::candidate::{Candidate, TakeoverError};
 use super::doubt::StoreDoubt;
-use super::initial_fencing;
 use super::load::PrefetchedState;
 use crate::term::{MAX_BEGIN_ATTEMPTS, OwnTermRecord};
 
@@ -178,9 +177,6 @@ async fn try_begin(
     if let Some(new) = &new {
         let change = Change::Put { key: keys.installation(), value: record::encode(new) };
         writes.push(Write { change, expected_mod_revision: installed.as_ref().map_or(0, |it| it.revision) });
-    }
-    if installed.is_none() {
-        writes.extend(initial_fencing::prepare_writes(candidate, fence, term).await?);
     }
     match fenced.commit(writes).await {
         Ok(revision) => {

@@ -48,8 +48,6 @@ pub struct Candidate {
     pub peers: PeerConnector,
     /// Tracks which installation the replica belongs to.
     pub installations: Arc<InstallationTracker>,
-    /// Whether an installation that this replica creates starts with fencing mode on.
-    pub initial_fencing: bool,
     /// Whether the leader skips the roll call, because nobody can have rolled the store back. True only in tests.
     pub trusts_store: bool,
     /// Id of the storage that all datanodes share which report none. `None` if each has its own.
@@ -104,7 +102,6 @@ impl Candidate {
             mailbox: Arc::new(HeartbeatMailbox::new(Arc::default())),
             peers: PeerConnector::offline(),
             installations: Arc::new(installations),
-            initial_fencing: false,
             trusts_store: true,
             unnamed_storage: Some("unnamed".to_owned()),
         }

@@ -9,6 +9,7 @@ use metasrv_core::id::{Fence, NodeKey};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{
     BalanceOrderRecord, FailoverOrderRecord, FencingRecord, KeyspaceRecord, NodeOrderRecord, ProcedureRecord,
+    StorageRecord,
 };
 use metasrv_store::mirror::Mirror;
 use metasrv_store::mirror::region_index::RegionIndex;
@@ -16,6 +17,7 @@ use metasrv_store::mirror::state::MirroredState;
 use metasrv_store::schema::keys::Keys;
 use metasrv_store::schema::procedure_record::decode_procedure;
 use metasrv_store::schema::record::Versioned;
+use metasrv_store::schema::storage_kinds::StorageKinds;
 use metasrv_store::store::{StoreError, restart_if_compacted};
 use parking_lot::Mutex;
 
@@ -58,8 +60,8 @@ pub struct PendingWork {
     pub balance_setting: Option<Versioned<BalanceOrderRecord>>,
     /// Whether the installation balances automatically while there is no such setting.
     pub balances_by_default: bool,
-    /// The fencing record, which decides whether datanodes may write past their leases.
-    pub fencing: Option<Versioned<FencingRecord>>,
+    /// The records that tell which storages fence.
+    pub fencing: StorageKinds,
     /// The keyspace records, by name.
     pub keyspaces: BTreeMap<String, Versioned<KeyspaceRecord>>,
     /// The lists of copies of the regions with followers.
@@ -172,10 +174,16 @@ pub fn build_state(keys: &Keys, state: MirroredState) -> Result<LoadedState, Tak
     for (key, regions) in state.routes {
         known.entry(key).or_default().inherit_routes(regions);
     }
-    // A corrupt fencing record may have allowed writes past the lease, so assume that fencing is on.
-    let corrupt = left_out.iter().find(|record| record.key == keys.fencing());
-    let corrupt =
-        corrupt.map(|record| Versioned { value: FencingRecord::default(), revision: record.revision });
+    // A corrupt record may have allowed writes past the lease, so assume that it has.
+    let mut fencing = state.fencing;
+    for &UnreadableRecord { ref key, revision, .. } in &left_out {
+        if *key == keys.fencing() {
+            fencing.switch = Some(Versioned { value: FencingRecord::default(), revision });
+        } else if let Some(id) = keys.parse_storage(key) {
+            let value = StorageRecord { has_lost_writer: true, ..StorageRecord::default() };
+            fencing.storages.insert(id, Versioned { value, revision });
+        }
+    }
     let mut node_orders: Vec<_> = state.node_settings.into_iter().collect();
     node_orders.sort_unstable_by_key(|(node, _)| *node);
     let agenda = PendingWork {
@@ -185,7 +193,7 @@ pub fn build_state(keys: &Keys, state: MirroredState) -> Result<LoadedState, Tak
         failover_setting: state.failover_settings,
         balance_setting: state.balance_settings,
         balances_by_default: false,
-        fencing: state.fencing.or(corrupt),
+        fencing,
         keyspaces: state.keyspaces,
         placements,
         unreadable_records: left_out,

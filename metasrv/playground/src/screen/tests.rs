@@ -69,7 +69,7 @@ fn without_colours_a_frame_is_plain_text() {
     let expected = "\
 metasrv playground  running (12.3 s). Press Ctrl-C to stop.
 console http://127.0.0.1:1/#key=2
-leader m2 (term 3)  regions writable 8/12  fencing mode on  3.0 heartbeats/s
+leader m2 (term 3)  regions writable 8/12  storage fences  3.0 heartbeats/s
 writes  0 acknowledged, longest pause 0 ms, 0 lost
 NAME PROGRAM   STATE    ROLE              REGIONS WRITABLE  GRPC
 e1   etcd      up                                           127.0.0.1:61000
@@ -139,7 +139,7 @@ fn elsewhere_it_is_one_line() {
 fn each_process_is_shown_with_what_its_parent_and_the_leader_know() {
     let programs = Programs { metasrv: "/m".into(), datanode: "/d".into(), etcd: Some("/e".into()) };
     let size = PlaygroundSize { replicas: 2, datanodes: 2 };
-    let cluster = Cluster::plan(&programs, size, true, Path::new("/data"), None).unwrap();
+    let cluster = Cluster::plan(&programs, size, Path::new("/data"), None).unwrap();
     let seen = Observation {
         replicas: vec![None, Some(ObservedReplica { role: "leader".to_owned(), term: 3 })],
         leader: Some(ObservedLeader { name: "m2".to_owned(), term: 3, ..ObservedLeader::default() }),

@@ -12,20 +12,13 @@ pub struct Measurement {
 }
 
 /// The result of a tour.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Summary {
-    /// Whether the tour ran in fencing mode.
-    pub fencing: bool,
     /// Each fault with its measurement, or with `None` if the step was skipped.
     rows: Vec<(&'static str, Option<Measurement>)>,
 }
 
 impl Summary {
-    /// Creates a summary without rows.
-    pub fn new(fencing: bool) -> Summary {
-        Summary { fencing, rows: Vec::new() }
-    }
-
     /// Appends a row.
     pub fn push(&mut self, fault: &'static str, measured: Option<Measurement>) {
         self.rows.push((fault, measured));
@@ -48,7 +41,7 @@ mod tests {
 
     #[test]
     fn a_skipped_step_has_no_figures() {
-        let mut summary = Summary::new(false);
+        let mut summary = Summary::default();
         summary.push("datanode killed", Some(Measurement { pause: Duration::from_millis(5_120), lost: 2 }));
         summary.push("etcd outage", None);
         let expected = [

@@ -68,11 +68,7 @@ impl Overview {
             ));
         }
         if let Some(fencing) = &self.fencing {
-            // During a fault, the screen offers no command other than the cure.
-            lines.push((
-                "FENCING MODE",
-                if self.cure.is_some() { cell(&fencing.state) } else { fencing.describe() },
-            ));
+            lines.push(("FENCING", fencing.text.clone()));
         }
         if let Some(heartbeats) = counts.heartbeats {
             let interval = match counts.heartbeat_interval_ms.zip(counts.configured_interval_ms) {

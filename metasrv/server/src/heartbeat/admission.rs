@@ -1,13 +1,8 @@
-//! Checks whether a node may send a heartbeat: the limits of a sidecar's certificate, and those of fencing mode.
+//! Checks whether a node may send a heartbeat: the limits of a sidecar's certificate, and those of its storage.
 
-use std::time::Duration;
-
-use metasrv_leader::{Leader, NotAdmitted};
+use metasrv_leader::NotAdmitted;
 use metasrv_proto::meta::HeartbeatRequest;
 use tonic::Status;
-
-/// Maximum time that a heartbeat waits for its storage's exemption to be stored.
-const EXEMPTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Checks a request of a datanode whose certificate permits only `keyspace`. A datanode that names no keyspace would
 /// receive all regions, so the handshake must name it.
@@ -25,26 +20,10 @@ pub(super) fn check_keyspace(
     )))
 }
 
-/// Checks that fencing mode admits a datanode that does not fence. Changes nothing.
-pub(super) fn check_unfenced(leader: &Leader, storage: &str) -> Result<(), Status> {
-    match leader.fencing().needs_exemption(storage).map_err(refusal)? {
-        true => Err(refusal(NotAdmitted::NotYet)),
-        false => Ok(()),
-    }
-}
-
-fn refusal(why: NotAdmitted) -> Status {
+/// Returns the status for a datanode that its storage does not admit.
+pub(super) fn refusal(why: NotAdmitted) -> Status {
     match why {
         NotAdmitted::NotYet => Status::unavailable(why.to_string()),
-        _ => Status::failed_precondition(why.to_string()),
+        NotAdmitted::StorageFences(_) => Status::failed_precondition(why.to_string()),
     }
-}
-
-/// Admits a datanode that does not fence. In fencing mode, exempts its storage first if necessary.
-pub(super) async fn admit_unfenced(leader: &Leader, storage: &str) -> Result<(), Status> {
-    if !leader.fencing().needs_exemption(storage).map_err(refusal)? {
-        return Ok(());
-    }
-    Box::pin(leader.fencing().request_exemption(storage, EXEMPTION_TIMEOUT)).await;
-    check_unfenced(leader, storage)
 }

@@ -165,6 +165,16 @@ impl StreamSession {
         way.map_err(|in_use| StreamEnd::Refused(Status::aborted(in_use.to_string())))
     }
 
+    /// Checks the process against the kind of its storage, which a process that has just become current may change. Call this
+    /// after the handlers, and before the response: a change of the kind then either sees the stream, or is seen here.
+    pub async fn settle_kind(&self, was_current: bool) -> Result<(), StreamEnd> {
+        if self.was_current && !was_current && self.node.role == Role::Datanode {
+            Box::pin(self.leader.fencing().note_connected(&self.node)).await;
+        }
+        let checked = self.leader.registrar().check_kind(&self.node, self.handshake());
+        checked.map_err(|why| StreamEnd::Refused(super::admission::refusal(why)))
+    }
+
     /// Returns the interval between lists of changed statistics, if the node must be told a new one.
     pub fn refresh_stats_interval(&mut self) -> Option<u32> {
         let ms = self.leader.pacing().stats_interval().as_millis().try_into().unwrap_or(u32::MAX);

@@ -337,18 +337,15 @@ impl NodeStream {
                 .leases()
                 .judge_stamp(format_args!("datanode {}", node.id), &wire::decode_stamp(stamp));
         }
+        let was_current = session.was_current;
         if let (Some(process), Some(peer)) = (session.identity.process, &request.peer) {
             if session.lock.is_none() {
                 session.lock.clone_from(&request.directory_lock);
             }
             session.wait_for_predecessor(process, &peer.addr).await?;
             session.note_abilities(request);
-            let is_unfenced = node.role == Role::Datanode && !session.abilities.fences;
-            if is_unfenced {
-                super::admission::admit_unfenced(&session.leader, &session.storage)
-                    .await
-                    .map_err(StreamEnd::Refused)?;
-            }
+            let admitted = session.leader.registrar().admit_kind(&node, process, session.handshake()).await;
+            admitted.map_err(|why| StreamEnd::Refused(admission::refusal(why)))?;
             match session
                 .leader
                 .registrar()
@@ -358,10 +355,6 @@ impl NodeStream {
                 ProcessStatus::Current => session.was_current = true,
                 ProcessStatus::Waiting => {}
                 ProcessStatus::Stale(known) => return Ok(stream_close::stale_response(session, known)),
-            }
-            if is_unfenced {
-                // The exemption may have ended while the process was being recorded.
-                admission::check_unfenced(&session.leader, &session.storage).map_err(StreamEnd::Refused)?;
             }
         }
         if session.was_current && header.installation == session.leader.leadership().installation() {
@@ -374,6 +367,7 @@ impl NodeStream {
         let context = self.context(session.node, session.identity.process, Some(&session.leader));
         let mut response = self.handle(request, &context)?;
         let Some(session) = &mut self.session else { return Err(StreamEnd::Closed) };
+        session.settle_kind(was_current).await?;
         if first {
             response.capabilities = supported_capabilities(&request.capabilities);
             response.lane = super::udp_renewal::offer_session(&self.shared, session, request);

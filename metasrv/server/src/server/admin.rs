@@ -16,14 +16,13 @@ use metasrv_base::peer::PeerConnector;
 use metasrv_control::ActiveLeader;
 use metasrv_core::election::Leave;
 use metasrv_core::id::{ClusterId, NodeId};
-use metasrv_leader::{CreateError, FencingMode, NewRegions};
+use metasrv_leader::{CreateError, NewRegions};
 use metasrv_proto::admin::admin_server::Admin;
 use metasrv_proto::admin::replica_client::ReplicaClient;
 use metasrv_proto::admin::{
-    CandidateRecord, CreateRegionsRequest, CreateRegionsResponse, FencingSummary, GetStatusRequest,
-    GetStatusResponse, ListMembersRequest, ListMembersResponse, ListNodesRequest, ListNodesResponse,
-    ListRegionsRequest, ListRegionsResponse, Member, TransferLeadershipRequest, TransferLeadershipResponse,
-    YieldRequest,
+    CandidateRecord, CreateRegionsRequest, CreateRegionsResponse, GetStatusRequest, GetStatusResponse,
+    ListMembersRequest, ListMembersResponse, ListNodesRequest, ListNodesResponse, ListRegionsRequest,
+    ListRegionsResponse, Member, TransferLeadershipRequest, TransferLeadershipResponse, YieldRequest,
 };
 use metasrv_store::mirror::Mirror;
 use metasrv_store::schema::event;
@@ -230,14 +229,8 @@ impl AdminService {
             status.installation = leader.leadership().installation();
             status.complete_region_id = leader.complete_region_id();
             status.heartbeats = leader.reports().heartbeat_count();
-            let (counts, mode) =
-                (self.counter.count(&leader, self.shared.group.pushers()), leader.fencing().state());
-            status.fencing = Some(FencingSummary {
-                state: mode.name().to_owned(),
-                available: mode == FencingMode::Off && counts.can_fence,
-                lease_ms: millis(leader.leadership().timing().region_lease),
-                exempt_storages: u32::try_from(leader.fencing().exempt_storages().len()).unwrap_or(u32::MAX),
-            });
+            let counts = self.counter.count(&leader);
+            status.fencing = Some(counts.fencing);
             status.heartbeat_interval_ms = millis(leader.nodes().heartbeat_interval());
             status.configured_interval_ms = millis(leader.leadership().timing().heartbeat_interval);
             status.region_lease_ms = millis(leader.leadership().lease_lengths().granted());

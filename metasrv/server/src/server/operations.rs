@@ -307,7 +307,7 @@ impl Operations for OperationsService {
     }
 
     async fn fencing(&self, request: Request<FencingRequest>) -> Result<Response<FencingResponse>, Status> {
-        self.shared.admission.require_operator_if(request.get_ref().on.is_some(), &request)?;
+        self.shared.admission.require_operator_if(!request.get_ref().release_storage.is_empty(), &request)?;
         self.handle_command("fencing", request, check_fencing).await
     }
 
@@ -432,6 +432,15 @@ fn check_set_maintenance(request: &SetMaintenanceRequest) -> Result<(), Status> 
 }
 
 fn check_fencing(request: &FencingRequest) -> Result<(), Status> {
+    if request.on.is_some() {
+        return Err(invalid(
+            "on",
+            "must be absent: a storage fences once all its datanodes declare that".to_owned(),
+        ));
+    }
+    if request.release_storage.len() > 256 {
+        return Err(invalid("release_storage", "must have at most 256 bytes".to_owned()));
+    }
     grpc_status::check_reason(&request.reason)
 }
 

@@ -123,6 +123,7 @@ impl ReplicaParts {
             knows_balance: true,
             knows_followers: true,
             knows_exemptions: true,
+            knows_storage_kinds: true,
             commit: metasrv_settings::build::commit().to_owned(),
         };
         let installations = InstallationTracker::new(&keys, Arc::clone(&clock), Arc::clone(&metrics), asked)
@@ -176,7 +177,6 @@ impl ReplicaParts {
             mailbox: Arc::clone(&self.mailbox),
             peers: self.peers.clone(),
             installations: Arc::clone(&self.installations),
-            initial_fencing: self.config.initial_fencing,
             trusts_store: false,
             unnamed_storage: self.config.unnamed_storage.clone(),
         }

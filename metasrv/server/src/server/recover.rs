@@ -305,7 +305,7 @@ impl Recoverer {
             sidecars.iter().map(|offer| &offer.content.id).chain(interim()).collect();
         plan.response.warnings.extend(of_sidecars.into_iter().map(|name| recover::sidecar_warning(name)));
         let is_blocked = plan.response.keyspaces.iter().any(|keyspace| keyspace.action == "blocked");
-        // Without any route, the leader would only close the regions that datanodes in fencing mode still serve.
+        // Without any route, the leader would only close the regions that datanodes on storages that fence still serve.
         if !request.dry_run && (plan.has_work() || !is_blocked) {
             for (leader, name) in leader.into_iter().cycle().zip(interim()) {
                 let dropped = leader

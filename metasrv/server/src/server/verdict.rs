@@ -23,7 +23,7 @@ use metasrv_store::schema::{event, record};
 use metasrv_store::store::Store;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::exempt::ExemptRegions;
+use super::leased::LeasedRegions;
 use super::nodes::as_u64;
 use crate::heartbeat::service::ReplicaState;
 
@@ -33,11 +33,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between background assessments, which keep the metric current without `GetStatus` calls.
 const ASSESS_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Number of nodes whose regions a replica counts by kind in each such interval.
+const NODES_PER_INTERVAL: usize = 500;
+
 /// Time without a successful read after which etcd counts as unresponsive. Covers two consecutive failed
 /// reads, not just one.
 const OUTAGE_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// Time without a leader after which a cluster in fencing mode is unhealthy. An election takes at most 6 s.
+/// Time without a leader after which a cluster with a storage that fences is unhealthy. An election takes at most 6 s.
 const MAX_UNCONFIRMED: Duration = Duration::from_secs(10);
 
 /// Interval between log messages during an etcd outage.
@@ -66,10 +69,10 @@ struct AssessorState {
     /// Duration of the last etcd outage, and the time at which it was last observed.
     last_outage: Option<(Duration, BootTime)>,
     regions: u64,
-    /// Whether fencing mode lets datanodes write without leases. `None` until the metadata has been read.
+    /// Whether any storage fences. `None` until the metadata has been read.
     writes_go_on: Option<bool>,
-    /// The regions that need leases even in fencing mode. Kept here, because a former leader has no mirror while etcd is down.
-    exempt: Arc<ExemptRegions>,
+    /// The regions that need leases beside such a storage. Kept here, because a former leader has no mirror while etcd is down.
+    leased: Arc<LeasedRegions>,
     /// The last verdict, and the wall-clock time in milliseconds since which it has held.
     verdict: Option<(Verdict, u64)>,
 }
@@ -184,7 +187,7 @@ impl Assessor {
         let lag = self.shared.metrics.lags.get().own.peak();
         if lag.saturating_mul(2) + leader.nodes().heartbeat_interval()
             < leader.leadership().lease_lengths().granted()
-            || (leader.fencing().is_relied_on() && assessment.verdict == Verdict::Healthy.name())
+            || (leader.fencing().has_any() && assessment.verdict == Verdict::Healthy.name())
         {
             return;
         }
@@ -213,7 +216,7 @@ impl Assessor {
     }
 
     fn assess_without_leader(&self, now: BootTime) -> Assessment {
-        let AssessorState { last_leader: led, regions, writes_go_on, exempt, .. } = self.state().clone();
+        let AssessorState { last_leader: led, regions, writes_go_on, leased, .. } = self.state().clone();
         let left = led.as_ref().map_or(Duration::ZERO, |(.., at)| (*at + self.region_lease).since(now));
         // Datanodes get a lengthened lease one after another, so only the setting holds for all of them.
         let longest_left =
@@ -222,12 +225,12 @@ impl Assessor {
         let leaderless = now.since(led.as_ref().map_or(self.started, |(.., at)| *at));
         let is_emptied =
             self.shared.metrics.found.current(now).iter().any(|it| it.kind == Kind::InstallationMissing);
-        let stopped = if writes_go_on == Some(true) && left.is_zero() { exempt.count } else { 0 };
+        let stopped = if writes_go_on == Some(true) && left.is_zero() { leased.count } else { 0 };
         let (verdict, what) = if writes_go_on == Some(true) {
             let is_settling = leaderless < MAX_UNCONFIRMED && stopped == 0;
             (
                 if is_settling { Verdict::Settling } else { Verdict::Unhealthy },
-                describe_fencing(regions, &exempt, longest_left),
+                describe_fencing(regions, &leased, longest_left),
             )
         } else if is_emptied {
             (
@@ -318,7 +321,7 @@ impl Assessor {
     /// Tracks the leader and etcd, logs outages, and records leader changes in the event log. Never returns.
     pub async fn watch(self: Arc<Assessor>) {
         let (mut count_at, mut logged_at, mut told) = (BootTime::ZERO, None, Term(0));
-        let mut view = self.shared.view.clone();
+        let (mut view, mut walk_at) = (self.shared.view.clone(), BootTime::ZERO);
         loop {
             let now = self.shared.clock.now();
             self.log_outage(&mut logged_at, now);
@@ -334,7 +337,9 @@ impl Assessor {
             }
             if now >= count_at {
                 count_at = now + ASSESS_INTERVAL;
-                self.update_exempt();
+                if now >= walk_at {
+                    walk_at = now + self.update_leased();
+                }
                 self.assess().await;
             }
             // Record the first leader at once. If it ended before the next poll, the event log would claim
@@ -354,15 +359,13 @@ impl Assessor {
                 let regions = u64::try_from(self.shared.metrics.regions.get()).unwrap_or_default();
                 (
                     Some((self.name.clone(), leader.leadership().term(), now)),
-                    Some((regions, leader.fencing().state() == metasrv_leader::FencingMode::On)),
+                    Some((regions, leader.fencing().has_any())),
                 )
             }
             None => {
                 let read_at = self.shared.view.borrow().read_at;
                 let seen = self.shared.mirror.as_ref().and_then(|mirror| {
-                    mirror.with_state(|state| {
-                        (as_u64(state.regions()), state.fencing.as_ref().is_some_and(|it| !it.value.ends))
-                    })
+                    mirror.with_state(|state| (as_u64(state.regions()), state.fencing.has_any()))
                 });
                 let led = self
                     .shared
@@ -379,15 +382,18 @@ impl Assessor {
         }
     }
 
-    fn update_exempt(&self) {
-        let exempt = match (self.shared.leading(), &self.shared.mirror) {
-            (Some(leader), _) => Some(ExemptRegions::of_leader(&leader)),
-            (None, Some(mirror)) => mirror.with_state(ExemptRegions::of_mirror).map(|(exempt, _)| exempt),
+    /// Counts the regions that use leases. Returns the time until the next count, which grows with the fleet.
+    fn update_leased(&self) -> Duration {
+        let counted = match (self.shared.leading(), &self.shared.mirror) {
+            (Some(leader), _) => Some((LeasedRegions::of_leader(&leader), leader.nodes().len())),
+            (None, Some(mirror)) => mirror
+                .with_state(|state| (LeasedRegions::of_mirror(state), state.routes.len()))
+                .map(|(it, _)| it),
             (None, None) => None,
         };
-        if let Some(exempt) = exempt {
-            self.state().exempt = Arc::new(exempt);
-        }
+        let Some((leased, nodes)) = counted else { return Duration::ZERO };
+        self.state().leased = Arc::new(leased);
+        ASSESS_INTERVAL.saturating_mul(u32::try_from(nodes / NODES_PER_INTERVAL).unwrap_or(u32::MAX))
     }
 
     fn log_outage(&self, logged_at: &mut Option<BootTime>, now: BootTime) {
@@ -455,24 +461,24 @@ impl Assessor {
     }
 }
 
-/// Describes a cluster in fencing mode that has no leader. `left` is the time for which its leases may still last.
-fn describe_fencing(regions: u64, exempt: &ExemptRegions, left: Duration) -> String {
+/// Describes a cluster without a leader, in which a storage fences. `left` is the time for which its leases may still last.
+fn describe_fencing(regions: u64, leased: &LeasedRegions, left: Duration) -> String {
     let mut sentences = Vec::new();
-    if exempt.count > 0 {
-        let exempt = exempt.describe();
+    if leased.count > 0 {
+        let leased = leased.describe();
         sentences.push(match left.is_zero() {
-            true => format!("Writes to {exempt} have stopped, because their storage does not fence"),
+            true => format!("Writes to {leased} have stopped, because their storage does not fence"),
             false => format!(
-                "Writes to {exempt} stop within {}, because their storage does not fence",
+                "Writes to {leased} stop within {}, because their storage does not fence",
                 format_duration(left)
             ),
         });
     }
-    if exempt.count < regions || exempt.count == 0 {
+    if leased.count < regions || leased.count == 0 {
         let others =
-            format_count(regions - exempt.count, if exempt.count > 0 { "other region" } else { "region" });
+            format_count(regions - leased.count, if leased.count > 0 { "other region" } else { "region" });
         sentences.push(format!(
-            "Fencing mode lets running datanodes write to {others}, but no replica can tell whether they do, and no region can move"
+            "Running datanodes may write to {others}, whose storage fences, but no replica can tell whether they do, and no region can move"
         ));
     }
     sentences.join(". ")

@@ -23,8 +23,8 @@ use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId, Term};
 use metasrv_core::procedure::ProcedureId;
 use metasrv_core::region_map::RegionMap;
 use metasrv_proto::admin::{
-    BalanceOrderRecord, CandidateRecord, CounterRecord, FailoverOrderRecord, FencingRecord, KeyspaceRecord,
-    NodeLeaseRecord, NodeOrderRecord, NodeRecord, PlacementRecord, ProcedureRecord, RouteRecord,
+    BalanceOrderRecord, CandidateRecord, CounterRecord, FailoverOrderRecord, KeyspaceRecord, NodeLeaseRecord,
+    NodeOrderRecord, NodeRecord, PlacementRecord, ProcedureRecord, RouteRecord,
 };
 use prost::Message;
 use roaring::RoaringTreemap;
@@ -33,6 +33,7 @@ use super::region_index::RegionIndex;
 use crate::schema::keys::Keys;
 use crate::schema::record::{self, RecordError, Versioned};
 use crate::schema::region::{AttributeInterner, Region, RouteAttributes};
+use crate::schema::storage_kinds::StorageKinds;
 use crate::store::Record;
 use crate::store::reflector::{Event, OutOfOrder};
 
@@ -87,8 +88,8 @@ pub struct MirroredState {
     pub failover_settings: Option<Versioned<FailoverOrderRecord>>,
     /// The operator setting for automatic balancing.
     pub balance_settings: Option<Versioned<BalanceOrderRecord>>,
-    /// Present while fencing is on, meaning that storages are trusted to reject older writers.
-    pub fencing: Option<Versioned<FencingRecord>>,
+    /// The records that tell which storages fence.
+    pub fencing: StorageKinds,
     /// The keyspace records, by name.
     pub keyspaces: BTreeMap<String, Versioned<KeyspaceRecord>>,
     /// The datanodes that keep a copy of each region with followers.
@@ -154,9 +155,10 @@ impl MirroredState {
             KeyKind::NodeSettings(node) => decode_into_map(&mut self.node_settings, node, record),
             KeyKind::FailoverSettings => decode_into_slot(&mut self.failover_settings, record),
             KeyKind::BalanceSettings => decode_into_slot(&mut self.balance_settings, record),
+            KeyKind::Storage(id) => decode_into_map(&mut self.fencing.storages, id, record),
             KeyKind::Fencing => match record::decode_fencing(record) {
                 Ok(value) => {
-                    self.fencing = Some(Versioned { value, revision: record.mod_revision });
+                    self.fencing.switch = Some(Versioned { value, revision: record.mod_revision });
                     None
                 }
                 Err(error) => Some(Unreadable::Record(error)),
@@ -193,7 +195,8 @@ impl MirroredState {
             KeyKind::NodeSettings(node) => drop(self.node_settings.remove(&node)),
             KeyKind::FailoverSettings => self.failover_settings = None,
             KeyKind::BalanceSettings => self.balance_settings = None,
-            KeyKind::Fencing => self.fencing = None,
+            KeyKind::Fencing => self.fencing.switch = None,
+            KeyKind::Storage(id) => drop(self.fencing.storages.remove(&id)),
             KeyKind::Procedure(id) => drop(self.procedures.remove(&id)),
             KeyKind::Keyspace => {
                 keys.parse_keyspace(key).and_then(|name| self.keyspaces.remove(name));
@@ -344,7 +347,7 @@ impl Reload {
 }
 
 /// The kind of record that a key holds, with the id parsed from the key.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 enum KeyKind {
     Process(NodeKey),
     Lease(NodeKey),
@@ -355,6 +358,7 @@ enum KeyKind {
     FailoverSettings,
     BalanceSettings,
     Fencing,
+    Storage(String),
     Procedure(ProcedureId),
     /// A keyspace record. The name is parsed from the key separately.
     Keyspace,
@@ -387,6 +391,8 @@ impl KeyKind {
             KeyKind::BalanceSettings
         } else if key == keys.fencing() {
             KeyKind::Fencing
+        } else if let Some(id) = keys.parse_storage(key) {
+            KeyKind::Storage(id)
         } else if key == keys.region_sequence() {
             KeyKind::Sequence
         } else if key.strip_prefix(&keys.election()).is_some_and(|rest| rest.starts_with('/')) {

@@ -331,12 +331,12 @@ pub fn maintenance_off(why: &str) -> StoredEvent {
     new_event(EventKind::MaintenanceOff, why)
 }
 
-/// Returns the event for enabling fencing, which lets datanodes write past their leases.
+/// Returns the event for a storage that starts to fence.
 pub fn fencing_on(why: &str) -> StoredEvent {
     new_event(EventKind::FencingOn, why)
 }
 
-/// Returns the event for disabling fencing, after which writes stop when a lease expires.
+/// Returns the event for a storage that returns to leases.
 pub fn fencing_off(why: &str) -> StoredEvent {
     new_event(EventKind::FencingOff, why)
 }

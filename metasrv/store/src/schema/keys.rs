@@ -220,10 +220,20 @@ impl Keys {
         format!("{}/order/balance", self.root)
     }
 
-    /// Returns the key that records that fencing is on, meaning that storages are trusted to reject older
-    /// writers.
+    /// Returns the key of the switch of release 0.1.4, which later releases overwrite to keep that release from leading.
     pub fn fencing(&self) -> String {
         format!("{}/order/fencing", self.root)
+    }
+
+    /// Returns the key that records that a storage fences. The id is in hexadecimal, because it may contain `/v1/`.
+    pub fn storage(&self, id: &str) -> String {
+        format!("{}/order/storage/{}", self.root, const_hex::encode(id))
+    }
+
+    /// Parses the storage id from a key built by [`Keys::storage`].
+    pub fn parse_storage(&self, key: &str) -> Option<String> {
+        let digits = key.strip_prefix(&self.root)?.strip_prefix("/order/storage/")?;
+        String::from_utf8(const_hex::decode(digits).ok()?).ok().filter(|id| self.storage(id) == key)
     }
 
     /// Returns the prefix of all running procedures (migrations and drains).
@@ -267,6 +277,7 @@ impl Keys {
         self.parse_region(key).is_some()
             || self.parse_placement(key).is_some()
             || self.parse_keyspace(key).is_some()
+            || self.parse_storage(key).is_some()
             || of_node()
             || of_datanode()
             || of_term()

@@ -111,7 +111,12 @@ pub const LAYOUT: &[KeyKind] = &[
     KeyKind {
         pattern: "order/fencing",
         record: "FencingRecord",
-        description: "Records that fencing mode is on or is being switched off, and lists the exempt storages.",
+        description: "The fencing switch of release 0.1.4, or the mark that the storages' own records have replaced it.",
+    },
+    KeyKind {
+        pattern: "order/storage/STORAGE",
+        record: "StorageRecord",
+        description: "Records that a storage fences. Any other storage uses leases.",
     },
     KeyKind {
         pattern: "order/failover",

@@ -7,4 +7,5 @@ pub mod layout;
 pub mod procedure_record;
 pub mod record;
 pub mod region;
+pub mod storage_kinds;
 pub mod terms;

@@ -8,10 +8,10 @@
 
 use std::ops::RangeInclusive;
 
-use metasrv_core::exemption;
 use metasrv_core::guard::{Rule, carried};
 use metasrv_core::id::Term;
 use metasrv_core::stats::Batch;
+use metasrv_core::storage_kind;
 use metasrv_proto::admin::{FencingRecord, NodeStat, RouteRecord, StatsRecord, StoredRegionStat};
 use prost::Message;
 
@@ -23,8 +23,11 @@ const FORMAT: u8 = 1;
 /// Format byte of routes with a key range.
 const RANGED_ROUTE_FORMAT: u8 = 2;
 
-/// Format byte of a fencing record with exempt storages.
+/// Format byte with which release 0.1.4 stores a fencing record that lists storages.
 const EXEMPTING_FORMAT: u8 = 3;
+
+/// Format byte of a fencing record beside which storages have their own records.
+const PER_STORAGE_FORMAT: u8 = 4;
 
 /// Format bytes that a newer version may write, since formats are numbered consecutively. Any other unknown
 /// first byte, such as that of plain text, means corruption.
@@ -82,18 +85,18 @@ pub fn decode_route(stored: &Record) -> Result<RouteRecord, RecordError> {
     decode_as(stored, &[FORMAT, RANGED_ROUTE_FORMAT])
 }
 
-/// Encodes the fencing record for the store, in format 3 if it exempts a storage.
+/// Encodes the fencing record for the store, in the format with which release 0.1.4 refuses to lead.
 pub fn encode_fencing(fencing: &FencingRecord) -> Vec<u8> {
-    let bars_older = exemption::bars_older_leaders(!fencing.exempt_storages.is_empty());
-    [vec![if bars_older { EXEMPTING_FORMAT } else { FORMAT }], fencing.encode_to_vec()].concat()
+    let format = if storage_kind::bars_older_leaders() { PER_STORAGE_FORMAT } else { FORMAT };
+    [vec![format], fencing.encode_to_vec()].concat()
 }
 
-/// Decodes a stored fencing record of either format.
+/// Decodes a stored fencing record of any format.
 ///
 /// # Errors
 /// [`RecordError`] if the record is corrupt or has a newer format.
 pub fn decode_fencing(stored: &Record) -> Result<FencingRecord, RecordError> {
-    decode_as(stored, &[FORMAT, EXEMPTING_FORMAT])
+    decode_as(stored, &[FORMAT, EXEMPTING_FORMAT, PER_STORAGE_FORMAT])
 }
 
 /// Decodes a stored record. Routes and the fencing record have their own functions.
@@ -256,14 +259,15 @@ mod tests {
     }
 
     #[test]
-    fn only_an_exemption_changes_the_format_of_the_fencing_record() {
+    fn each_format_of_the_fencing_record_opens_and_the_last_bars_older_leaders() {
         let plain = FencingRecord { term: 2, ..FencingRecord::default() };
-        assert_eq!(encode_fencing(&plain), [1, 0x20, 2]);
         assert_eq!(decode_fencing(&stored(vec![1, 0x20, 2])), Ok(plain.clone()));
-        let exempting = FencingRecord { exempt_storages: vec!["a".to_owned()], ..plain };
-        let record = stored(vec![3, 0x20, 2, 0x2a, 1, b'a']);
-        assert_eq!(encode_fencing(&exempting), record.value);
-        assert_eq!(decode_fencing(&record), Ok(exempting));
-        assert!(decode::<FencingRecord>(&record).unwrap_err().is_newer, "as in the released versions");
+        let exempting = FencingRecord { exempt_storages: vec!["a".to_owned()], ..plain.clone() };
+        assert_eq!(decode_fencing(&stored(vec![3, 0x20, 2, 0x2a, 1, b'a'])), Ok(exempting));
+        let (replaced, record) =
+            (FencingRecord { is_replaced: true, ..plain }, stored(vec![4, 0x20, 2, 0x30, 1]));
+        assert_eq!(encode_fencing(&replaced), record.value);
+        assert_eq!(decode_fencing(&record), Ok(replaced));
+        assert!(decode_as::<FencingRecord>(&record, &[FORMAT, EXEMPTING_FORMAT]).unwrap_err().is_newer);
     }
 }

@@ -19,7 +19,7 @@ use metasrv_proto::admin::{
     BalanceOrderRecord, CandidateRecord, CheckStoreResponse, CounterRecord, EventsRecord,
     FailoverOrderRecord, Finding, InstallationRecord, KeyRange, KeyspaceRecord, KeyspaceState,
     NodeLeaseRecord, NodeOrderRecord, NodeRecord, PlacementRecord, ProcedureRecord, RecoveryRecord,
-    SpareRecord, StatsRecord, TermRecord,
+    SpareRecord, StatsRecord, StorageRecord, TermRecord,
 };
 use metasrv_proto::key_text::format_bound;
 use prost::Message;
@@ -233,6 +233,9 @@ impl<'a> RecordChecker<'a> {
             self.check_term(key, term.unwrap_or_default());
         } else if key == keys.balance_settings() {
             let term = self.read::<BalanceOrderRecord>(stored).map(|order| order.term);
+            self.check_term(key, term.unwrap_or_default());
+        } else if keys.parse_storage(key).is_some() {
+            let term = self.read::<StorageRecord>(stored).map(|storage| storage.term);
             self.check_term(key, term.unwrap_or_default());
         } else if key == keys.fencing() {
             match record::decode_fencing(stored) {

@@ -175,7 +175,7 @@ pub fn is_unused(keys: &Keys, there: &Page) -> bool {
     there.records.iter().all(|Record { key, .. }| {
         let of_client = keys.parse_lease(key).is_some_and(|node| node.role != Role::Datanode);
         let of_terms = key.starts_with(&keys.terms()) || *key == keys.installation();
-        // A replica with `initial-fencing` writes this record together with the installation.
+        // Release 0.1.4 may have written this record together with the installation.
         let is_initial = *key == keys.fencing();
         of_client
             || of_terms

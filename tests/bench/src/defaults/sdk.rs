@@ -12,8 +12,10 @@ use parking_lot::{Mutex, MutexGuard};
 /// The state of a fleet's regions, from the SDK's calls of `set_role`.
 #[derive(Default)]
 pub struct Roles {
-    /// Whether the datanodes stop writing when a lease expires, also in fencing mode.
+    /// Whether the datanodes stop writing when a lease expires, also on a storage that fences.
     pub needs_leases: bool,
+    /// Whether the datanodes declare that their storage fences.
+    pub fences: bool,
     /// Number of writable regions.
     pub writable: AtomicU64,
     /// Number of times that a region's lease has expired.
@@ -25,7 +27,9 @@ pub fn start(ids: impl Iterator<Item = u64>, peers: &[String], roles: &Arc<Roles
     let start = |id| {
         let client = MetaClient::try_new(MetaClientConfig::new(peers, Role::Datanode, id));
         let regions = Arc::new(BusyRegions { roles: Arc::clone(roles), ..BusyRegions::default() });
-        let options = HeartbeatTaskOptions::new(client.expect("addresses of replicas"), open_addr(), regions);
+        let mut options =
+            HeartbeatTaskOptions::new(client.expect("addresses of replicas"), open_addr(), regions);
+        options.declares_fencing = Some(roles.fences);
         let task = HeartbeatTask::try_new(options).expect("valid options");
         task.start();
         task

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use metasrv_proto::admin::{FencingRequest, SetMaintenanceRequest};
+use metasrv_proto::admin::SetMaintenanceRequest;
 use tempfile::TempDir;
 use tokio::time::sleep;
 
@@ -46,7 +46,8 @@ pub struct World {
     nodes: u64,
     /// Number of regions of all datanodes together.
     regions: u64,
-    is_fenced: bool,
+    /// Whether the datanodes declare that their storage fences.
+    pub is_fenced: bool,
     /// The route changes that each replica had seen when the fleet was complete.
     settled_route_changes: Vec<f64>,
     pub etcd: Etcd,
@@ -80,7 +81,8 @@ impl World {
     /// Starts the replicas and a simulated fleet, and waits until it has settled.
     pub async fn simulated(nodes: u64, is_fenced: bool, size: Size) -> (World, Fleet) {
         let mut world = World::start(nodes, is_fenced).await;
-        let node = |id| Datanode::new(id, REGIONS, &Arc::default()).on_shared_storage().busy();
+        let node =
+            |id| Datanode::new(id, REGIONS, &Arc::default()).on_shared_storage().fencing(is_fenced).busy();
         let fleet = Fleet::start((1..=nodes).map(node).collect(), &world.replicas);
         world.settle(size).await;
         fleet.forget();
@@ -97,14 +99,6 @@ impl World {
             if writable == self.regions { Ok(()) } else { Err(format!("{writable} are")) }
         })
         .await;
-        if self.is_fenced {
-            let request = FencingRequest { on: Some(true), reason: "for make bench".to_owned() };
-            self.replicas[self.leader().await]
-                .operations()
-                .fencing(request)
-                .await
-                .expect("fencing mode begins");
-        }
         sleep(SETTLED.min(size.paced)).await;
         let request = SetMaintenanceRequest { on: false, reason: "for make bench".to_owned() };
         let mut operations = self.replicas[self.leader().await].operations();

@@ -25,7 +25,12 @@ pub struct Fleet {
 impl Fleet {
     /// Starts the datanodes with these ids.
     pub fn start(name: &str, ids: RangeInclusive<u64>, world: &World) -> Fleet {
-        let words = [ids.start().to_string(), ids.end().to_string(), world.addrs().join(",")];
+        let words = [
+            ids.start().to_string(),
+            ids.end().to_string(),
+            world.addrs().join(","),
+            world.is_fenced.to_string(),
+        ];
         let arguments = std::iter::once("--run-as-fleet".to_owned()).chain(words);
         Fleet { process: Process::start(name, &program("bench"), arguments, world.directory.path()) }
     }
@@ -44,14 +49,14 @@ impl Fleet {
 ///
 /// Real datanodes have machines of their own. The process therefore has the priority of the servers, unlike other clients of
 /// the benchmarks, and serves its datanodes in turn. Otherwise some would starve whenever the leader catches up.
-pub fn run(first: &str, last: &str, replicas: &str) {
-    fleet_runtime().build().expect("a runtime").block_on(run_datanodes(first, last, replicas));
+pub fn run(first: &str, last: &str, replicas: &str, fences: bool) {
+    fleet_runtime().build().expect("a runtime").block_on(run_datanodes(first, last, replicas, fences));
 }
 
-async fn run_datanodes(first: &str, last: &str, replicas: &str) {
+async fn run_datanodes(first: &str, last: &str, replicas: &str, fences: bool) {
     let id = |text: &str| text.parse().expect("a datanode's id");
     let peers: Vec<String> = replicas.split(',').map(str::to_owned).collect();
-    let roles = Arc::new(Roles { needs_leases: true, ..Roles::default() });
+    let roles = Arc::new(Roles { needs_leases: true, fences, ..Roles::default() });
     let (mut waiting, mut datanodes) = (id(first)..=id(last), Vec::new());
     let mut reported = (0, 0);
     loop {

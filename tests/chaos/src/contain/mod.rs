@@ -1,6 +1,6 @@
 //! `make chaos FAULT=contain-…`: one bad region, or one bad setting in a rollout, must not spread.
 //!
-//! Four datanodes serve 12 regions on a directory, in fencing mode. Each region has a writer.
+//! Four datanodes serve 12 regions on a directory. Each region has a writer.
 //!
 //! - `contain-poison`: one region holds 64 MiB. For two minutes, each datanode that grows by 32 MiB is killed and restarted. At
 //!   most four processes may die, and all other regions must be writable afterwards.

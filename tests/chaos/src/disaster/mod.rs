@@ -1,6 +1,6 @@
 //! `make chaos FAULT=disaster-…`: etcd is erased, the bucket is erased, or the storage is replaced by an older copy.
 //!
-//! Four datanodes serve a range and a hash keyspace in fencing mode. Writers overwrite and delete keys in each, while random
+//! Four datanodes serve a range and a hash keyspace. Writers overwrite and delete keys in each, while random
 //! regions split, merge and move. Each recovery waits until `metactl status` offers it, and is one run of
 //! `metactl recover --yes`.
 //!

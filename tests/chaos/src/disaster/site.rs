@@ -29,7 +29,7 @@ pub struct Site {
 }
 
 impl Site {
-    /// Starts a world in fencing mode, and writes every key.
+    /// Starts a world, and writes every key.
     pub async fn start(
         storage: StorageKind,
         scale: Scale,
@@ -54,7 +54,6 @@ impl Site {
                 let bounds = (1..regions).map(|index| vec![b'a' + index * 26 / regions]).collect();
                 create_keyspace(&site.world, keyspace, bounds, 0).await?;
             }
-            site.world.set_fencing(true).await?;
             site.write_all().await
         };
         let filled = filled.await;

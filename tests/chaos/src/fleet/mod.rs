@@ -1,6 +1,6 @@
 //! `make chaos FAULT=fleet-…`: datanodes join, restart or lose their storage, and the fleet must recover without an operator.
 //!
-//! Each round starts six datanodes with eight regions each, in fencing mode, on S3 and on PostgreSQL. A proxy makes the storage
+//! Each round starts six datanodes with eight regions each, on S3 and on PostgreSQL. A proxy makes the storage
 //! hang by buffering its traffic. Except in `fleet-join`, a *control cluster* gets the same fault at the same time. The control
 //! has balancing off in a rolling restart, and failovers paused in a fault of the storage. The figures that end in `_vs_off`
 //! and `_vs_paused` divide a pause or the downtime by that of the control.

@@ -1,4 +1,4 @@
-//! A world in fencing mode with one writer for each region, and the counts of its moves.
+//! A world with one writer for each region, and the counts of its moves.
 
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
@@ -83,7 +83,6 @@ impl Fleet {
                 reach("each region has a route", async || (0..regions).map(writer).collect()).await?;
             let writers = Writers::start(&client, writers, usize::MAX);
             writers.progress().await?;
-            world.set_fencing(true).await?;
             wait_for_passed_checks(&world).await?;
             Ok((writers, client))
         }

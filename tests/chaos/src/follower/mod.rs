@@ -1,13 +1,12 @@
 //! `make chaos FAULT=follower-…`: failovers and restarts of regions that have followers, and the reads that followers serve.
 //!
-//! Four datanodes hold one region each, in fencing mode, on an in-memory directory and on PostgreSQL. The victim's region gets
+//! Four datanodes hold one region each, on an in-memory directory and on PostgreSQL. The victim's region gets
 //! a put every 5 ms. A *pause* is the longest time from a put's first attempt to its acknowledgement. After a kill, it includes
 //! the time that the process takes to exit. The figures are medians of the pauses in three phases, of which the first two are
 //! controls:
 //!
 //! 1. `empty_`: the regions are empty.
-//! 2. `cold_`: the regions are filled until a failover without followers takes 20 times as long. `cold_lease_` has fencing mode
-//!    off.
+//! 2. `cold_`: the regions are filled until a failover without followers takes 20 times as long.
 //! 3. `warm_`: the filled regions have followers.
 //!
 //! The run fails if a put is lost, if followers serve no reads after a fault, or if one of these figures exceeds its limit:

@@ -109,13 +109,6 @@ impl Results<'_> {
             Figure::millis("cold_failover_ms", cold.pause),
             Figure::new("cold_failover_vs_empty", cold.pause.div_duration_f64(empty.pause), "ratio"),
         ]);
-        if let Some(rounds) = self.rounds(FollowerFault::Failover) {
-            trial.set_fencing(false).await?;
-            let by_lease = kill(trial, "cold, fencing mode off", rounds).await?;
-            self.figures.push(Figure::millis("cold_lease_failover_ms", by_lease.pause));
-            trial.set_fencing(true).await?;
-            trial.settle().await?;
-        }
         trial.set_followers(1).await?;
         if let Some(warm) = self.kill_warm(trial).await? {
             self.figures.extend([

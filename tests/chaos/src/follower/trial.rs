@@ -6,7 +6,7 @@ use std::time::Duration;
 use metasrv_client::Route;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey};
 use metasrv_core::time::BootTime;
-use metasrv_proto::admin::{FencingRequest, MigrateRegionRequest, NodeLeaseRecord};
+use metasrv_proto::admin::{MigrateRegionRequest, NodeLeaseRecord};
 use metasrv_store::schema::keys::Keys;
 use metasrv_store::schema::record::decode;
 use metasrv_store::store::Store as _;
@@ -170,13 +170,9 @@ impl Trial {
     }
 
     /// Waits until each datanode is alive, and the leader has reached its port. A refused connection proves a death only then.
-    /// The leader probes only datanodes that own a region. With fencing mode off, a failover does not depend on the probe.
+    /// The leader probes only datanodes that own a region.
     async fn wait_for_probes(&self) -> Result<(), String> {
         self.wait_for_datanodes().await?;
-        let fencing = async || self.meta.operations().fencing(FencingRequest::default()).await.map_err(text);
-        if reach("the leader reports the fencing mode", fencing).await?.state != "on" {
-            return Ok(());
-        }
         let store = space::store(&self.etcd);
         reach("the leader has probed every datanode's port", async || {
             tokio::time::sleep(POLL_PAUSE).await;

@@ -77,7 +77,7 @@ impl Site {
         let etcd = Etcd::start(1, directory.path()).await;
         let tls = "cluster/hosts/127.0.0.1/tls";
         let flags = format!(
-            "--etcd-endpoints {} --installation 0000feed --initial-fencing on --tls-ca {tls}/ca.pem \
+            "--etcd-endpoints {} --installation 0000feed --tls-ca {tls}/ca.pem \
              --tls-certificate {tls}/replica.pem --tls-key {tls}/replica.key",
             etcd.endpoints().join(",")
         );

@@ -10,7 +10,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use metasrv_client::MetaClient;
 use metasrv_proto::admin::{
-    CancelProcedureRequest, CordonNodeRequest, DrainNodeRequest, FencingRequest, MergeRequest, SplitRequest,
+    CancelProcedureRequest, CordonNodeRequest, DrainNodeRequest, MergeRequest, SplitRequest,
 };
 use metasrv_tests::copies::read_events;
 use metasrv_tests::wait::reach;
@@ -51,8 +51,6 @@ pub struct Lane {
     pub hold_ms: Range<u64>,
     /// The indexes of the registers that the faults aim at.
     pub registers: Range<usize>,
-    /// The faults keep their order and none is skipped, because each depends on the one before. The first starts the round.
-    pub is_sequence: bool,
     /// The lane runs only if `--with` or `--only` selects its faults.
     pub is_optional: bool,
     /// The faults hit the storage's server, which a directory does not have.
@@ -67,7 +65,6 @@ const LANE: Lane = Lane {
     gap_ms: 0..1,
     hold_ms: 0..1,
     registers: 0..PER_KEYSPACE * KEYSPACES.len(),
-    is_sequence: false,
     is_optional: false,
     needs_storage_server: false,
     needs_standby: false,
@@ -106,7 +103,7 @@ pub static LANES: &[Lane] = &[
         hold_ms: 100..3_000,
         ..LANE
     },
-    // Without fencing, a new leader fails nothing over for about 10 s. The rests leave time for such failovers.
+    // The rests leave time for failovers under each leader.
     Lane {
         faults: &[
             fault!("leader-kill", |at| at.outage(at.leader().await?, Kill).await),
@@ -135,16 +132,6 @@ pub static LANES: &[Lane] = &[
         faults: &[fault!("drain", |at| drain(at).await)],
         gap_ms: 1_000..4_000,
         hold_ms: 500..2_500,
-        ..LANE
-    },
-    // `fencing on` is refused while a datanode with regions is away, so the first switch comes before any outage.
-    Lane {
-        faults: &[
-            fault!("fencing-on", |at| switch_fencing(at, true).await),
-            fault!("fencing-off", |at| switch_fencing(at, false).await),
-        ],
-        gap_ms: 1_000..8_000,
-        is_sequence: true,
         ..LANE
     },
     Lane {
@@ -288,22 +275,4 @@ pub(super) async fn end_drain(meta: &MetaClient, node_id: u64) -> Result<(), Str
         .cordon_node(CordonNodeRequest { node_id, cluster_id: 0, cordoned: false, reason })
         .await
         .map_err(text)
-}
-
-/// Switches fencing mode. Fails if it already has the wanted state.
-async fn switch_fencing(at: &Attempt<'_>, on: bool) -> Result<String, String> {
-    let operations = at.meta.operations().with_deadline(COMMAND_TIMEOUT);
-    let request = |on| FencingRequest { on, reason: REASON.to_owned() };
-    let before = operations.fencing(request(None)).await.map_err(text)?.state;
-    if (before == "on") == on {
-        // An earlier request may have taken effect without a response. Switch back, so that the retry has a known effect.
-        operations.fencing(request(Some(!on))).await.map_err(text)?;
-        return Err(format!("fencing was already {before}"));
-    }
-    let after = operations.fencing(request(Some(on))).await.map_err(text)?.state;
-    if (after == "on") == on {
-        Ok(format!("{before} -> {after}"))
-    } else {
-        Err(format!("fencing is {after}"))
-    }
 }

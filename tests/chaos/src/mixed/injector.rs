@@ -14,7 +14,6 @@ use metasrv_tests::wait::now;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
-use super::faults::LANES;
 use super::schedule::{Schedule, Step};
 use crate::check::find_crashes;
 use crate::text;
@@ -93,8 +92,7 @@ pub async fn inject(world: World, client: &Client, schedule: &Schedule) -> (Worl
                     }
                     Err(why) => why,
                 };
-                let is_needed = is_new() || (LANES[lane].is_sequence && now() < end);
-                if now() > started + if is_needed { LONG_RETRY_LIMIT } else { RETRY_LIMIT } {
+                if now() > started + if is_new() { LONG_RETRY_LIMIT } else { RETRY_LIMIT } {
                     shared.injected.borrow_mut().abandoned.push(format!("{:.3?} {kind}: {why}", step.at));
                     break;
                 }

@@ -83,12 +83,10 @@ fn draw_lane(lane: &Lane, mut cycle: Vec<&'static Fault>, length: Duration, rng:
     while !cycle.is_empty() && at < length {
         let is_first = steps.is_empty();
         at += draw(&lane.rest_ms, rng);
-        if !lane.is_sequence {
-            cycle.shuffle(rng);
-        }
+        cycle.shuffle(rng);
         for &fault in &cycle {
             let (gap, hold) = (draw(&lane.gap_ms, rng), draw(&lane.hold_ms, rng));
-            at += if lane.is_sequence && steps.is_empty() { Duration::ZERO } else { gap };
+            at += gap;
             let (register, random) = (rng.random_range(lane.registers.clone()), rng.random::<u16>().into());
             if is_first || at < length {
                 steps.push(Step { at, hold, fault, register, random });

@@ -59,29 +59,29 @@ faults! {
         Drain("region-drain", 20),
         /// The leader gets SIGKILL during a migration or a failover.
         ProcedureLeaderKill("region-procedure-leader-kill", 50),
-        /// A datanode gets SIGTERM, in fencing mode.
+        /// A datanode gets SIGTERM.
         Stop("region-stop", 20),
-        /// Each datanode in turn gets SIGTERM, in fencing mode.
+        /// Each datanode in turn gets SIGTERM.
         RollingRestart("region-rolling-restart", 20),
         /// A datanode gets SIGKILL, and restarts once its regions have failed over.
-        NodeKill("region-node-kill", 20),
+        LeaseKill("region-lease-kill", 20),
         /// All packets of a datanode are dropped.
-        NodeBlackhole("region-node-blackhole", 20),
+        LeaseCut("region-lease-cut", 20),
         /// A datanode and the leader get SIGKILL together.
-        NodeAndLeaderKill("region-node-and-leader-kill", 20),
+        LeaseKillWithLeader("region-lease-kill-with-leader", 20),
         /// All packets of half of the datanodes are dropped.
         HalfBlackhole("region-half-blackhole", 10),
-        /// Like `NodeKill`, in fencing mode.
-        FencedKill("region-fenced-kill", 20),
-        /// Like `NodeAndLeaderKill`, in fencing mode.
-        FencedKillWithLeader("region-fenced-kill-with-leader", 20),
-        /// A datanode gets SIGSTOP until after its regions have failed over, in fencing mode.
+        /// Like `LeaseKill`, on a storage that fences.
+        NodeKill("region-node-kill", 20),
+        /// Like `LeaseKillWithLeader`, on a storage that fences.
+        NodeAndLeaderKill("region-node-and-leader-kill", 20),
+        /// A datanode gets SIGSTOP until after its regions have failed over.
         FencedHang("region-fenced-hang", 20),
-        /// Like `NodeBlackhole`, in fencing mode.
+        /// Like `LeaseCut`, on a storage that fences.
         FencedCut("region-fenced-cut", 20),
-        /// The processors are busy and etcd is slow, in fencing mode. No process stops.
+        /// The processors are busy and etcd is slow. No process stops.
         FencedLoad("region-fenced-load", 5),
-        /// All etcd members are killed or paused, and later all replicas are killed, in fencing mode.
+        /// All etcd members are killed or paused, and later all replicas are killed.
         Outage("region-outage", 4),
     }
     const FULL: Scale = Scale { nodes: 6, regions: 50 };
@@ -95,11 +95,10 @@ faults! {
 }
 
 impl RegionFault {
-    /// Returns whether the fault runs in fencing mode.
-    pub fn is_fenced(self) -> bool {
+    /// Returns whether the storage of the fault uses leases.
+    pub fn uses_leases(self) -> bool {
         use RegionFault::*;
-        matches!(self, FencedKill | FencedKillWithLeader | FencedHang | FencedCut | FencedLoad)
-            || matches!(self, Stop | RollingRestart | Outage)
+        matches!(self, LeaseKill | LeaseCut | LeaseKillWithLeader | HalfBlackhole)
     }
 
     /// Whether the datanodes of its world run under a supervisor that certifies their end.
@@ -120,7 +119,7 @@ impl RegionFault {
 
     /// Whether the leader ends together with a datanode.
     pub fn takes_the_leader(self) -> bool {
-        matches!(self, RegionFault::NodeAndLeaderKill | RegionFault::FencedKillWithLeader)
+        matches!(self, RegionFault::LeaseKillWithLeader | RegionFault::NodeAndLeaderKill)
     }
 
     /// Whether a datanode is replaced that lives on, and believes that its regions are its own.

@@ -103,10 +103,7 @@ const TRUST: Duration = Duration::from_secs(61);
 
 /// Runs a round. The world has recovered before and after it.
 pub(super) async fn run(trial: &mut Trial, fault: RegionFault, round: usize) -> Result<Measured, String> {
-    if fault.is_fenced() {
-        trial.switch_fencing(true).await?;
-    }
-    let measured = match fault {
+    match fault {
         RegionFault::Migrate => planned::migrate(trial).await,
         RegionFault::Drain => planned::drain(trial).await,
         RegionFault::RollingRestart => planned::restart_all(trial).await,
@@ -117,18 +114,12 @@ pub(super) async fn run(trial: &mut Trial, fault: RegionFault, round: usize) -> 
         RegionFault::WorkerKill => lose_a_node(trial, fault, None).await,
         RegionFault::Stop => lose_a_node(trial, fault, Some(Outage::Terminate)).await,
         RegionFault::FencedHang => lose_a_node(trial, fault, Some(Outage::Pause)).await,
-        RegionFault::NodeBlackhole | RegionFault::FencedCut => {
-            lose_a_node(trial, fault, Some(Outage::Cut)).await
-        }
-        RegionFault::NodeKill
-        | RegionFault::NodeAndLeaderKill
-        | RegionFault::FencedKill
-        | RegionFault::FencedKillWithLeader => lose_a_node(trial, fault, Some(Outage::Kill)).await,
-    }?;
-    if fault.is_fenced() {
-        trial.switch_fencing(false).await?;
+        RegionFault::LeaseCut | RegionFault::FencedCut => lose_a_node(trial, fault, Some(Outage::Cut)).await,
+        RegionFault::LeaseKill
+        | RegionFault::LeaseKillWithLeader
+        | RegionFault::NodeKill
+        | RegionFault::NodeAndLeaderKill => lose_a_node(trial, fault, Some(Outage::Kill)).await,
     }
-    Ok(measured)
 }
 
 /// Fails the busiest datanode until its regions are written to elsewhere. Without an outage, kills only its worker.

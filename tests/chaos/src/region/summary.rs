@@ -123,18 +123,18 @@ pub fn target(fault: RegionFault, rounds: &[Measured]) -> (&'static str, bool) {
     let said = rounds.iter().all(|round| round.said.is_some());
     let (text, met) = match fault {
         RegionFault::WorkerKill => ("worst p99 ≤ 500", within(500)),
-        RegionFault::NodeKill | RegionFault::NodeBlackhole => {
+        RegionFault::LeaseKill | RegionFault::LeaseCut => {
             ("worst p99 ≤ lease + 1,500", within(LEASE_MS + 1_500))
         }
-        RegionFault::NodeAndLeaderKill => {
+        RegionFault::LeaseKillWithLeader => {
             ("worst p99 ≤ lease + TTL + 1,000", within(LEASE_MS + TTL_MS + 1_000))
         }
         RegionFault::Migrate => ("p99 ≤ 50", within(50)),
         RegionFault::Stop | RegionFault::RollingRestart => ("worst p99 ≤ 50", within(50)),
         RegionFault::Drain => ("no gap above 50; says how long it takes", within(50) && said),
         RegionFault::ProcedureLeaderKill => ("none unfinished; nothing found in the store", true),
-        RegionFault::FencedKill => ("worst p99 ≤ 500", within(500)),
-        RegionFault::FencedKillWithLeader => ("worst p99 ≤ 1,500", within(1_500)),
+        RegionFault::NodeKill => ("worst p99 ≤ 500", within(500)),
+        RegionFault::NodeAndLeaderKill => ("worst p99 ≤ 1,500", within(1_500)),
         RegionFault::FencedHang | RegionFault::FencedCut => ("worst p99 ≤ 1,000", within(1_000)),
         RegionFault::FencedLoad => ("each region moves at most once a minute; no put lost", {
             rounds.iter().all(|round| round.moved_again == 0 && round.lost.is_empty())
@@ -200,14 +200,14 @@ pub fn figures(rounds: &Rounds, safety: &Safety) -> Figures {
         }
     };
     p99("failover_supervised_p99_ms", &worst(&of(&[RegionFault::WorkerKill])));
-    p99("failover_lease_p99_ms", &worst(&of(&[RegionFault::NodeKill, RegionFault::NodeBlackhole])));
-    p99("failover_with_leader_p99_ms", &worst(&of(&[RegionFault::NodeAndLeaderKill])));
+    p99("failover_lease_p99_ms", &worst(&of(&[RegionFault::LeaseKill, RegionFault::LeaseCut])));
+    p99("failover_with_leader_p99_ms", &worst(&of(&[RegionFault::LeaseKillWithLeader])));
     p99("migration_write_gap_p99_ms", &gaps(&of(&[RegionFault::Migrate])));
     p99("drain_write_gap_p99_ms", &gaps(&of(&[RegionFault::Drain])));
     p99("stop_gap_p99_ms", &worst(&of(&[RegionFault::Stop])));
     p99("rolling_restart_gap_p99_ms", &worst(&of(&[RegionFault::RollingRestart])));
-    p99("failover_fenced_p99_ms", &worst(&of(&[RegionFault::FencedKill])));
-    p99("failover_fenced_with_leader_p99_ms", &worst(&of(&[RegionFault::FencedKillWithLeader])));
+    p99("failover_fenced_p99_ms", &worst(&of(&[RegionFault::NodeKill])));
+    p99("failover_fenced_with_leader_p99_ms", &worst(&of(&[RegionFault::NodeAndLeaderKill])));
     p99("failover_fenced_hang_p99_ms", &worst(&of(&[RegionFault::FencedHang, RegionFault::FencedCut])));
     let outages = of(&[RegionFault::Outage]);
     if let Some(longest) = outages.iter().map(Measured::added).max() {

@@ -62,6 +62,7 @@ impl Trial {
         let mut world = World::start(Setup {
             is_isolated: true,
             is_supervised,
+            keeps_to_leases: fault.uses_leases(),
             records_intervals: true,
             ..Setup::default()
         })
@@ -100,6 +101,8 @@ impl Trial {
             _precedence: precedence,
         };
         trial.settle().await?;
+        // The leader relies on a port only after it has probed it.
+        tokio::time::sleep(TWO_HEARTBEATS).await;
         Ok(trial)
     }
 
@@ -108,14 +111,6 @@ impl Trial {
         let leader = self.recovered().await?;
         self.writers.written(&self.writers.regions().into_iter().map(|region| (region, 0)).collect()).await?;
         Ok(leader)
-    }
-
-    /// Switches fencing mode, and waits until every datanode has learned of it.
-    pub async fn switch_fencing(&self, on: bool) -> Result<(), String> {
-        self.settle().await?;
-        self.set_fencing(on).await?;
-        tokio::time::sleep(TWO_HEARTBEATS).await;
-        Ok(())
     }
 
     /// Reads back the puts to these regions, and returns the lost ones. Also reads the datanodes' records of their writes.

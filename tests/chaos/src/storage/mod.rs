@@ -166,6 +166,7 @@ impl Launch<'_> {
         arguments.extend(self.namespace.map(|_| format!("--host=host-{id}")));
         arguments.extend((!addr.starts_with("127.")).then(|| "--allow-plaintext".to_owned()));
         arguments.extend(self.setup.is_supervised.then(|| "--supervised".to_owned()));
+        arguments.extend(self.setup.keeps_to_leases.then(|| "--keep-to-leases".to_owned()));
         if let Some(Mistake::AdvertisedPort(port)) = self.mistake {
             arguments.push(format!("--advertise-addr=127.0.0.1:{port}"));
         }

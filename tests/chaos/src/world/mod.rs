@@ -56,6 +56,8 @@ pub struct Setup {
     pub replica_arguments: Vec<String>,
     /// Runs each reference datanode under its supervisor.
     pub is_supervised: bool,
+    /// Makes the reference datanodes use leases, although their storage fences.
+    pub keeps_to_leases: bool,
     /// On a directory, each datanode records when it wrote.
     pub records_intervals: bool,
     /// On a bucket, a run of seconds gets the flushes, compactions and collections of a much longer time.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use metasrv_proto::admin::{Event, FencingRequest, Node, ProcedureView, Region};
+use metasrv_proto::admin::{Event, Node, ProcedureView, Region};
 use metasrv_tests::cluster::Leadership;
 use metasrv_tests::copies::read_events;
 use metasrv_tests::metactl::{self, Run};
@@ -12,7 +12,7 @@ use metasrv_tests::workload::Routes;
 
 use super::World;
 use super::gateway::Gateway;
-use crate::{REASON, text};
+use crate::text;
 
 /// Time limit of a request that is repeated until it succeeds.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -130,20 +130,6 @@ impl World {
         reach("failovers proceed", async || match self.meta.operations().failover(0).await.map_err(text)? {
             failover if failover.verdict == "proceed" => Ok(leader),
             failover => Err(format!("{}: {}", failover.verdict, failover.why)),
-        })
-        .await
-    }
-
-    /// Switches fencing mode, and waits until the switch is complete.
-    pub async fn set_fencing(&self, on: bool) -> Result<(), String> {
-        reach("fencing mode is switched", async || {
-            let request = FencingRequest { on: Some(on), reason: REASON.to_owned() };
-            let response = self.meta.operations().fencing(request).await.map_err(text)?;
-            if response.state == if on { "on" } else { "off" } {
-                Ok(())
-            } else {
-                Err(format!("{response:?}"))
-            }
         })
         .await
     }

@@ -55,7 +55,6 @@ pub async fn write(programs: &Programs, archive: &Path) {
     let accounts = Accounts::start(programs, &cluster.addrs()[0], &database, cluster.directory());
     cluster.connected(&[1, 2]).await;
     let user = User::new(programs, &cluster.addrs());
-    user.metactl("fencing on").await;
     user.metactl("balance advise").await;
     let steps: [_; DEPOSITS as usize] = [
         "create accounts --range --followers 1 --yes",

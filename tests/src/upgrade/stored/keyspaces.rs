@@ -1,4 +1,4 @@
-//! Writes the archives of a cluster with keyspaces and fencing on, which loses power after splits, merges, migrations and a failover.
+//! Writes the archives of a cluster with keyspaces, which loses power after splits, merges, migrations and a failover.
 //! In each keyspace one split and one merge are stored in metasrv, and not yet carried out by the datanode.
 
 use std::path::Path;
@@ -48,7 +48,6 @@ async fn run_until_power_fails(programs: &Programs, etcd_members: usize, is_buck
     }
     cluster.connected(&[1, 2, 3]).await;
     let mut user = User::new(programs, &cluster.addrs());
-    user.metactl("fencing on --reason a-test").await;
     user.metactl("region create --count 2 --group logs --wait").await;
     user.metactl("keyspace create dropped --range --wait --yes").await;
     user.create_keyspaces().await;

@@ -1,4 +1,4 @@
-//! Writes the records of an etcd with sidecars: automatic node ids, an exempt storage and a quarantined region.
+//! Writes the records of an etcd with sidecars: automatic node ids and a quarantined region.
 
 use std::path::Path;
 use std::time::Duration;
@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Writes the records. Of the two regions, region 2 has crashed the applications.
 pub async fn write(programs: &Programs, file: &Path) {
-    let builder = Cluster::builder().timing("2s", "5s", "500ms").argument("--initial-fencing", "on");
+    let builder = Cluster::builder().timing("2s", "5s", "500ms");
     let cluster = builder.programs(std::slice::from_ref(programs)).start().await;
     let mut apps = Apps::new(cluster.directory(), &format!("--metasrv {} --work", cluster.addrs()[0]));
     apps.programs = programs.clone();

@@ -69,7 +69,7 @@ const OUTPUTS: &[(&[&str], Shape, &str)] = &[
         Shape::One,
         "ctl/src/failover.rs FailoverPage",
     ),
-    (&["fencing show", "fencing on", "fencing off"], Shape::One, "ctl/src/fencing.rs FencingPage"),
+    (&["fencing show", "fencing release"], Shape::One, "report/src/fencing.rs FencingRow"),
     (&["log-level"], Shape::List, "ctl/src/log_level.rs LogRow"),
     (&["debug bundle"], Shape::One, "ctl/src/bundle.rs Bundle"),
     (&["fsck"], Shape::One, "ctl/src/fsck.rs FsckReport"),
@@ -250,7 +250,7 @@ impl<'a> Page<'a> {
             "ctl/src/snapshot/restore.rs KeyspaceRow" => "ChangedKeyspace",
             "ctl/src/top/view.rs EtcdRow" => "EtcdLoad",
             "ctl/src/top/view.rs NodeRow" => "DatanodeLoad",
-            "report/src/fencing.rs FencingRow" => "FencingSummary",
+            "report/src/fencing.rs StorageRow" => "StorageKind",
             "report/src/procedure.rs StuckRow" => "WaitingRegion",
             id => id.rsplit(' ').next().unwrap().trim_end_matches("Row"),
         };

@@ -47,7 +47,6 @@ fn little_is_enough() {
             etcd_compaction: false,
             adaptive_lease: true,
             installation: None,
-            initial_fencing: false,
             unnamed_storage: None,
             console: Default::default(),
             tls: None,

@@ -217,7 +217,7 @@ impl Diagnosis<'_> {
     fn absence(&mut self, key: &NodeKey, node: &Node, region: RegionId) -> Fault {
         let (cx, now) = (self.cx, self.now);
         let (leader, silence) = (&cx.leader, presence::silence(&cx.leader, node, now));
-        let leased_for = match node.is_dead() || leader.fencing().is_relied_on_for(node.storage.id()) {
+        let leased_for = match node.is_dead() || leader.fencing().is_storage_fenced(node) {
             true => Duration::ZERO,
             false => {
                 let own = node

@@ -198,7 +198,7 @@ fn describe_failover(
         gone: &gone,
         grant_wait: cx.leader.leadership().lease_lengths().grant_wait(),
         old_leases_expired_at: cx.leader.leadership().old_leases_expired_at(),
-        storages_refuse: cx.leader.fencing().is_relied_on_for(entry.storage.id()),
+        storages_refuse: cx.leader.fencing().is_storage_fenced(&entry),
         verdict: &verdict,
         restarting: &restarting,
         candidates,

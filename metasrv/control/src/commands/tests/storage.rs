@@ -3,15 +3,15 @@
 
 mod completion;
 mod copies;
-mod past_lease;
+mod kinds;
 mod ports;
 mod unnamed;
 
 use metasrv_base::conditions::Kind;
 use metasrv_core::grant::Reported;
 use metasrv_core::id::Epoch;
-use metasrv_leader::testing::{Detail, grant, report};
-use metasrv_proto::admin::{AcceptLossRequest, FencingRequest, GivenUpRegion, RegionLoss, RegionOutcome};
+use metasrv_leader::testing::grant;
+use metasrv_proto::admin::{AcceptLossRequest, GivenUpRegion, RegionLoss, RegionOutcome};
 
 use super::*;
 use metasrv_leader::ProbeState;
@@ -19,7 +19,17 @@ use metasrv_leader::ProbeState;
 impl World {
     /// Creates one datanode for each storage id. Each datanode leads `regions` regions.
     async fn with_storages(storages: &[&'static str], regions: u64) -> World {
+        World::with_fencers(storages, regions, []).await
+    }
+
+    /// Like [`World::with_storages`], where the datanodes with these ids fence.
+    async fn with_fencers(
+        storages: &[&'static str],
+        regions: u64,
+        fencers: impl IntoIterator<Item = u64>,
+    ) -> World {
         let mut world = World::new(0, 0).await;
+        world.fencers.extend(fencers);
         for (id, storage) in (1..).zip(storages) {
             world.storages.insert(id, storage);
             world.connect(id);
@@ -279,51 +289,12 @@ async fn failovers_wait_longer_after_each_refusal() {
     assert_eq!(world.routed(2).len(), 10);
 }
 
-impl World {
-    async fn fencing(&self, on: Option<bool>) -> Result<(String, Vec<String>), ControlError> {
-        let request = FencingRequest { on, reason: "a test".to_owned() };
-        let answer = self.leader.control().send(request).await?;
-        Ok((answer.state, answer.waits_for))
-    }
-}
-
-/// Checks that fencing can be switched on only if every datanode supports it, survives a leader change, and
-/// goes off only after every datanode has confirmed.
-#[tokio::test(start_paused = true)]
-async fn storages_are_relied_on_by_all_or_by_none() {
-    let world = World::with_storages(&["s", ""], 1).await;
-    assert_refused(world.fencing(Some(true)).await, "datanode 2");
-    assert_eq!(world.fencing(None).await.unwrap().0, "off");
-    let mut world = World::with_storages(&["s", "s"], 1).await;
-    assert_eq!(world.fencing(Some(true)).await.unwrap().0, "on");
-    assert_eq!(world.fencing(Some(true)).await.unwrap().0, "on", "twice is as once");
-    world.change_leader().await;
-    world.send_heartbeats([1, 2]).await;
-    assert_eq!(world.fencing(None).await.unwrap().0, "on");
-    report(&world.leader, 2, Detail::WritesPastLease(true));
-    assert_eq!(world.fencing(Some(false)).await.unwrap().1.len(), 2, "neither has reported to this leader");
-    (1..=2).for_each(|id| drop(world.lead_all(id)));
-    let (state, waits_for) = world.fencing(None).await.unwrap();
-    assert!(state == "ends" && waits_for.len() == 1 && waits_for[0].contains("datanode 2"), "{waits_for:?}");
-    world.advance(2, [1, 2]).await;
-    assert_eq!(world.fencing(None).await.unwrap().0, "ends");
-    report(&world.leader, 2, Detail::WritesPastLease(false));
-    world.advance(1, [1, 2]).await;
-    assert_eq!(world.fencing(None).await.unwrap().0, "off");
-    assert_eq!(world.store.get(&keys().fencing()).await.unwrap(), None);
-    let kinds = world.event_kinds().await;
-    assert_eq!(kinds.iter().filter(|kind| kind.starts_with("fencing_")).count(), 2, "{kinds:?}");
-}
-
 /// Checks that with fencing a failover does not wait for the leases of the previous term. The previous leader
 /// does not resign, so its leases outlast the detection of the loss.
 #[tokio::test(start_paused = true)]
 async fn nobody_waits_for_leases_where_the_storage_refuses() {
     for relied_on in [false, true] {
-        let mut world = World::with_storages(&["s", "s", "s"], 1).await;
-        if relied_on {
-            world.fencing(Some(true)).await.unwrap();
-        }
+        let mut world = World::with_fencers(&["s", "s", "s"], 1, (1..=3).filter(|_| relied_on)).await;
         world.change_leader().await;
         world.advance(7, [2, 3]).await;
         assert_eq!(world.owner(1) != 1, relied_on, "the leases of the term before last for TTL + L: 10 s");
@@ -336,8 +307,7 @@ async fn nobody_waits_for_leases_where_the_storage_refuses() {
 /// and not under a new leader.
 #[tokio::test(start_paused = true)]
 async fn silence_moves_a_region_once_a_minute() {
-    let mut world = World::with_storages(&["s", "s", "s", "s"], 1).await;
-    world.fencing(Some(true)).await.unwrap();
+    let mut world = World::with_fencers(&["s", "s", "s", "s"], 1, 1..=4).await;
     let spoke = |world: &World| {
         for id in 1..=4 {
             world.leader.nodes().lock(&node(id)).unwrap().record_port_state(ProbeState::Responsive);
@@ -365,8 +335,7 @@ async fn silence_moves_a_region_once_a_minute() {
 /// Checks that a datanode whose stream ends is probed at once, although its last probe was only a second ago.
 #[tokio::test(start_paused = true)]
 async fn whoever_comes_into_doubt_is_asked_at_once() {
-    let world = World::with_storages(&["s", "s", "s"], 1).await;
-    world.fencing(Some(true)).await.unwrap();
+    let world = World::with_fencers(&["s", "s", "s"], 1, 1..=4).await;
     world.advance(1, 1..=3).await;
     REFUSING.set(true);
     world.leader.reports().on_disconnect(&node(1));

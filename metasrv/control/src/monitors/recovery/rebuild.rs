@@ -280,7 +280,7 @@ pub fn waiting_for_leases(left: Duration) -> String {
 /// Returns whether a datanode may still have a lease for keys that the plan gives to another region.
 fn must_wait(leader: &Leader, leased_until: BootTime) -> bool {
     let (now, leadership) = (leader.clock().now(), leader.leadership());
-    let leased = match leader.fencing().is_relied_on() && leader.fencing().exempt_storages().is_empty() {
+    let leased = match leader.fencing().needs_no_leases(|_| true) {
         true => Duration::ZERO,
         false => leadership.old_leases_expired_at().max(leased_until).since(now),
     };

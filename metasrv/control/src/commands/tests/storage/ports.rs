@@ -5,8 +5,7 @@ use super::*;
 /// Returns four datanodes with one region each, under a new leader. The previous leader had reached all their
 /// ports.
 async fn after_leader_change(refusing: &[u64]) -> World {
-    let mut world = World::with_storages(&["s"; 4], 1).await;
-    world.fencing(Some(true)).await.unwrap();
+    let mut world = World::with_fencers(&["s"; 4], 1, 1..=4).await;
     world.advance(2, 1..=4).await;
     world.leader.writer().drain(Duration::from_secs(1)).await;
     // The brake would hide a wrong verdict on several datanodes.

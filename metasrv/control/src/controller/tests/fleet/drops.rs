@@ -12,7 +12,7 @@ use super::machine::{Spec, key};
 use super::rollback::{lost_region, stored};
 use super::world::{Installation, World, keys, sleep};
 
-/// Describes a datanode whose storage is exempt from the hold after a rollback.
+/// Describes a datanode that fences.
 fn fencing() -> Spec {
     Spec { writes_until_refused: Some(true), ..Spec::default() }
 }
@@ -43,7 +43,7 @@ async fn a_new_leader_fences_every_region_of_an_interrupted_drop() {
     }
 }
 
-/// The lost history has moved the region to datanode 2, which is frozen. Without fencing mode, only its lease would stop it.
+/// The lost history has moved the region to datanode 2, which is frozen.
 #[tokio::test(start_paused = true)]
 async fn a_drop_after_a_rollback_fences_the_writers_of_lost_routes() {
     let mut world = World::new(Installation::New, vec![fencing(); 2]).await;

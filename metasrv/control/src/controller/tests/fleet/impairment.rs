@@ -64,7 +64,7 @@ async fn regions_leave_a_datanode_whose_storage_hangs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_the_fencing_switch_leases_are_withheld_and_expire_first() {
+async fn on_a_storage_that_does_not_fence_leases_are_withheld_and_expire_first() {
     let world = fleet(Installation::New, vec![Spec::default(); 3]).await;
     let withheld = |world: &World| world.leader().nodes().get(&key(1)).unwrap().regions.withheld().len();
     world.cut_off(1, true);

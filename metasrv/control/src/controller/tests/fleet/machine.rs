@@ -131,6 +131,8 @@ impl Machine {
 
 /// The running datanodes, and the leader that they talk to.
 pub(super) struct Machines {
+    /// Whether the datanodes confirm their reads, unless their spec tells.
+    pub fences: bool,
     pub clock: Arc<dyn Clock>,
     pub running: Mutex<BTreeMap<u64, Machine>>,
     pub leading: Mutex<Option<(Arc<ActiveLeader>, Arc<HeartbeatMailbox>)>>,
@@ -242,8 +244,10 @@ impl Machines {
             ..Default::default()
         };
         let Spec { storage, writes_until_refused, .. } = spec;
+        let writes_until_refused = writes_until_refused.or(Some(self.fences));
         let handshake = Handshake { storage, abilities, writes_until_refused, ..Default::default() };
         leader.registrar().identify(&node, process, &addr, handshake, Duration::from_secs(1)).await;
+        leader.fencing().note_connected(&node).await;
         let (mut running, now) = (self.running.lock(), self.clock.now());
         let Some(machine) = running.get_mut(&id).filter(|it| !it.is_frozen && !self.is_doomed(it)) else {
             return;
@@ -304,7 +308,7 @@ impl Machines {
         }
         drop(locked);
         self.refuse_damaged(id, datanode);
-        if !leader.fencing().is_relied_on() {
+        if !leader.fencing().has_any() {
             for Reported { region, .. } in &granted.renewed {
                 let writers = running.values().filter(|it| it.datanode.writes(*region, now)).count();
                 assert!(writers <= 1, "{writers} datanodes hold a lease for region {region}");

@@ -14,8 +14,8 @@ use metasrv_leader::mailbox::{HeartbeatMailbox, PusherId, Pushers, ReplacementRe
 use metasrv_leader::testing::new_regions;
 use metasrv_leader::{Candidate, ControlError, CreateError, NewKeyspace, NewRegions, take_over};
 use metasrv_proto::admin::{
-    AutoSharding, CandidateRecord, EventsRecord, FencingRecord, InstallationRecord, KeyspaceSettings,
-    LeaveRequest, StoredEvent,
+    AutoSharding, CandidateRecord, EventsRecord, InstallationRecord, KeyspaceSettings, LeaveRequest,
+    StoredEvent,
 };
 use metasrv_store::schema::keys::Keys;
 use metasrv_store::schema::record::{decode, encode};
@@ -67,9 +67,7 @@ impl World {
     /// Starts a leader, and one datanode for each spec with ids from 1 on.
     pub async fn new(installation: Installation, specs: impl IntoIterator<Item = Spec>) -> World {
         let store = Arc::new(MemoryStore::default());
-        if installation == Installation::NewWithFencing {
-            store.put(keys().fencing(), encode(&FencingRecord::default())).await;
-        } else if installation == Installation::Existing {
+        if installation == Installation::Existing {
             store
                 .put(
                     keys().installation(),
@@ -87,6 +85,7 @@ impl World {
             oversized: Mutex::default(),
             damaged: Mutex::default(),
             load_of: Mutex::new(|_| 0),
+            fences: installation == Installation::NewWithFencing,
         });
         let (pushers, processes) = (Arc::default(), BTreeMap::new());
         let mut world = World {
