@@ -77,6 +77,8 @@ pub struct Fencing {
     term: TermHandles,
     nodes: Arc<NodeTable>,
     recovery: Arc<Recovery>,
+    /// Returns whether this replica has seen one of release 0.1.4 that has not been upgraded or replaced since.
+    has_seen_older: std::sync::OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
 }
 
 impl Fencing {
@@ -96,7 +98,13 @@ impl Fencing {
             term: term.clone(),
             nodes: Arc::clone(nodes),
             recovery: Arc::clone(recovery),
+            has_seen_older: std::sync::OnceLock::new(),
         }
+    }
+
+    /// Sets the source that tells of replicas of release 0.1.4, also of those that are down and may return.
+    pub fn watch_older_replicas(&self, has_older: impl Fn() -> bool + Send + Sync + 'static) {
+        self.has_seen_older.get_or_init(|| Box::new(has_older));
     }
 
     /// Returns whether any storage fences.

@@ -195,6 +195,9 @@ impl Fencing {
     }
 
     async fn has_older_replica(&self) -> Result<bool, CommitError> {
+        if self.has_seen_older.get().is_some_and(|has_older| has_older()) {
+            return Ok(true);
+        }
         let keys = self.term.keys();
         let candidates = self.term.writer.reader().list(&format!("{}/", keys.election())).await;
         let candidates = candidates.map_err(CommitError::Refused)?.records;

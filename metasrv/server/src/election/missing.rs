@@ -40,7 +40,12 @@ const MIN_REMAINING: usize = 3;
 pub struct MissingReplicas {
     present: Vec<PresentReplica>,
     /// The missing replicas with the time at which each was missed, oldest first.
-    missing: Vec<(MissingMember, BootTime)>,
+    missing: Vec<(Absent, BootTime)>,
+}
+
+struct Absent {
+    member: MissingMember,
+    knows_storage_kinds: bool,
 }
 
 struct PresentReplica {
@@ -61,7 +66,8 @@ impl MissingReplicas {
             }
             let known = before.iter().find(|known| known.is(record));
             let missed = self.missing.len();
-            self.missing.retain(|(gone, _)| gone.name != record.name && gone.addr != record.addr);
+            self.missing
+                .retain(|(gone, _)| gone.member.name != record.name && gone.member.addr != record.addr);
             if known.is_none() && self.missing.len() == missed {
                 arrivals.push(self.present.len());
             }
@@ -75,8 +81,9 @@ impl MissingReplicas {
             match self.replacement(&record, now) {
                 Some(replacement) => replacement.replaces_until = None,
                 None => {
-                    let gone = MissingMember { name: record.name, addr: record.addr, since_ms: wall_ms };
-                    self.missing.push((gone, now));
+                    let member = MissingMember { name: record.name, addr: record.addr, since_ms: wall_ms };
+                    self.missing
+                        .push((Absent { member, knows_storage_kinds: record.knows_storage_kinds }, now));
                 }
             }
         }
@@ -92,7 +99,13 @@ impl MissingReplicas {
 
     /// Returns the missing replicas, oldest first.
     pub fn list(&self) -> Vec<MissingMember> {
-        self.missing.iter().map(|(gone, _)| gone.clone()).collect()
+        self.missing.iter().map(|(gone, _)| gone.member.clone()).collect()
+    }
+
+    /// Returns whether a replica of release 0.1.4 is present or missing.
+    pub fn has_older(&self) -> bool {
+        self.present.iter().any(|it| !it.record.knows_storage_kinds)
+            || self.missing.iter().any(|(gone, _)| !gone.knows_storage_kinds)
     }
 
     /// Returns a replica that joined shortly before `leaving` left, and started later than it.
@@ -132,6 +145,25 @@ mod tests {
             tracker.update(&queue, &replica('b'), BootTime::from_millis(second * 1_000), 1);
         }
         tracker.list().into_iter().map(|gone| gone.name).collect()
+    }
+
+    #[test]
+    fn an_older_replica_counts_until_it_returns_upgraded() {
+        let record = |name: &str, knows_storage_kinds| CandidateRecord {
+            name: name.to_owned(),
+            addr: name.to_owned(),
+            knows_storage_kinds,
+            ..Default::default()
+        };
+        let (own, mut replicas) = (record("b", true), MissingReplicas::default());
+        let mut has_older = |queue: &[CandidateRecord]| {
+            replicas.update(queue, &own, BootTime::ZERO, 0);
+            replicas.has_older()
+        };
+        assert!(has_older(&[record("a", false)]));
+        assert!(has_older(&[]));
+        assert!(!has_older(&[record("a", true)]));
+        assert!(!has_older(&[]));
     }
 
     #[test]

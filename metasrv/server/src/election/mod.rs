@@ -376,6 +376,8 @@ impl Elector {
         };
         self.candidate.metrics.lags.update(|lags| lags.own.succeed(lags.leader, read_back));
         let (leader, tasks) = metasrv_control::lead(*prepared, read_back);
+        let view = self.vitals.view.clone();
+        leader.fencing().watch_older_replicas(move || view.borrow().has_older);
         self.candidate.metrics.elections.with_label_values(&["won"]).inc();
         self.leader_tx.send_replace(Some(Arc::clone(&leader)));
         self.channels.taking_over.send_replace(false);

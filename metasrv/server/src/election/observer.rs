@@ -68,6 +68,8 @@ pub struct ElectionView {
     pub members: Vec<CandidateRecord>,
     /// The replicas that have left the election without being replaced, oldest first.
     pub missing: Vec<MissingMember>,
+    /// Whether a member or a missing replica is of release 0.1.4.
+    pub has_older: bool,
     /// Start time of the last successful read of the election queue.
     pub read_at: Option<BootTime>,
     /// Duration of the last successful read of the election queue.
@@ -191,6 +193,7 @@ pub async fn observe(
                     let own = members.iter().rposition(is_own);
                     *view = std::mem::take(view).with_members(members, first, asked_at);
                     view.missing = missing.list();
+                    view.has_older = missing.has_older();
                     view.read_latency = clock.now().since(asked_at);
                     view.own = own.map(|place| {
                         let Record { key, create_revision, .. } = queue.swap_remove(place);
