@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use metasrv_proto::admin::WatchOverviewRequest;
 use metasrv_proto::admin::overview_client::OverviewClient;
-use metasrv_tests::cluster::Cluster;
+use metasrv_tests::cluster::{Builder, Cluster};
 use metasrv_tests::console::{Http, LONG, metactl_console};
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::fleet::Fleet;
@@ -24,7 +24,12 @@ pub async fn done(cluster: &Cluster, line: &str) {
 
 /// Three datanodes with four regions each, and a replica that follows, if there is one.
 pub async fn start(replicas: usize) -> (Cluster, usize) {
-    let cluster = Cluster::steady().replicas(replicas).datanodes(3).start().await;
+    start_with(Cluster::steady(), replicas).await
+}
+
+/// Like [`start`], with the settings of `builder`.
+pub async fn start_with(builder: Builder, replicas: usize) -> (Cluster, usize) {
+    let cluster = builder.replicas(replicas).datanodes(3).start().await;
     cluster.connected(&[1, 2, 3]).await;
     done(&cluster, "keyspace create orders --hash --regions 12 --reason launch --wait").await;
     let follower = (cluster.leader().await.replica + 1) % replicas;

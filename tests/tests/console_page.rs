@@ -18,7 +18,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::balance::{join, with_short_rounds};
-use crate::console_api::{done, start};
+use crate::console_api::{done, start, start_with};
 
 const HEALTHY: &[&str] = &["All 12 regions can be written to"];
 
@@ -117,7 +117,8 @@ async fn the_page_outlasts_the_leader_its_own_replica_and_etcd() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_outage_shows_its_causes_and_the_command_that_ends_it() {
     let browser = Browser::start().await;
-    let (mut cluster, follower) = start(2).await;
+    // A killed datanode is silent before it is lost only on a storage that uses leases.
+    let (mut cluster, follower) = start_with(Cluster::steady().on_leases(), 2).await;
     done(&cluster, "failover pause --for 18m --reason switch-of-rack-2").await;
     browser.open(&url(&cluster, follower)).await;
     browser.shows("main", &[HEALTHY[0], "Failovers are paused"]).await;

@@ -172,8 +172,13 @@ async fn routes(cluster: &Cluster) -> Routes {
 async fn call_on(mut calls: Calls, scratch: u64, mut ends: watch::Receiver<bool>) -> Calls {
     let (admin, operations) = (calls.client.admin(), calls.client.operations());
     let reason = || "an upgrade under load".to_owned();
-    let cordon =
-        |cordoned| CordonNodeRequest { node_id: 1, cordoned, reason: reason(), ..Default::default() };
+    // A cordoned datanode takes no region, so the cordon goes to the neighbour of `scratch`.
+    let cordon = |cordoned| CordonNodeRequest {
+        node_id: scratch + 1,
+        cordoned,
+        reason: reason(),
+        ..Default::default()
+    };
     let region =
         CreateRegionsRequest { count: 1, node_id: Some(scratch), reason: reason(), ..Default::default() };
     while !*ends.borrow_and_update() {

@@ -76,7 +76,7 @@ pub async fn a_repaired_region_is_retried(code: CauseCode) {
 
 /// Uses the default lease, so that the outage lasts long enough to be seen on a busy machine.
 pub async fn regions_leave_an_impaired_datanode(code: CauseCode) {
-    let cluster = start(Cluster::builder().etcd(0), 3).await;
+    let cluster = start(Cluster::builder().etcd(0).on_leases(), 3).await;
     break_checks(&cluster, 1).await;
     let phrases =
         ["has failed its storage checks", "checks/1", "The regions are moving", "repair datanode 1"];
