@@ -273,6 +273,11 @@ impl Vitals {
         self.update_probation(now);
     }
 
+    /// Records that a probe for a crash has connected to the datanode's port.
+    pub fn record_reached_port(&mut self) {
+        self.port_was_reached = true;
+    }
+
     /// Records that an earlier leader has reached the datanode's port.
     pub fn inherit_port(&mut self) {
         self.port_was_reached = Rule::ReachedPortsAreStored.is_enabled();

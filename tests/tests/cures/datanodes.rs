@@ -136,11 +136,10 @@ impl Proxy {
 
 /// Starts datanode 1 behind a proxy, and stops the proxy once the leader has probed it. Returns the proxy's address.
 async fn start_with_dead_port(datanodes: u64) -> (Cluster, String) {
-    // On a storage that fences, the first connection may come from the prober that detects crashes.
-    let mut cluster = quick().on_leases().start().await;
+    let mut cluster = quick().start().await;
     let (first, addr) = (datanode(&cluster, 1), format!("127.0.0.1:{}", free_port()));
     let proxy = Proxy::start(&addr, first.addr()).await;
-    start_datanode(&mut cluster, first, &["--advertise-addr", &addr, "--keep-to-leases"]);
+    start_datanode(&mut cluster, first, &["--advertise-addr", &addr]);
     (2..=datanodes).for_each(|id| cluster.start_datanode(id));
     cluster.connected(&Vec::from_iter(1..=datanodes)).await;
     cluster.create_regions(2, Some(1)).await;

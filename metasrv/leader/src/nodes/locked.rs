@@ -73,6 +73,9 @@ impl LockedNode<'_> {
     pub fn record_port_state(&mut self, port: ProbeState) {
         let process = self.process.current();
         let before = self.0.liveness.record_probe(process, port);
+        if matches!(port, ProbeState::Accepting | ProbeState::Responsive) {
+            self.0.health.record_reached_port();
+        }
         if (before == ProbeState::Unknown) != (port == ProbeState::Unknown) {
             self.0.stored_lease.expedite();
         }

@@ -219,6 +219,10 @@ impl NodeHealth {
         self.vitals.inherit_port();
     }
 
+    pub(super) fn record_reached_port(&mut self) {
+        self.vitals.record_reached_port();
+    }
+
     pub(super) fn schedule_probe(&mut self, at: BootTime) {
         self.next_probe_at = at;
     }
