@@ -202,10 +202,13 @@ impl StorageDirectory {
     /// # Errors
     /// A second claim has replaced the first.
     pub fn check_fence(&self) -> Result<()> {
+        self.check_claims(|file, owner| private_fs::publish(file, |file| file.write_all(owner.as_bytes())))
+    }
+
+    fn check_claims(&self, claim: impl Fn(&Path, &str) -> Result<()>) -> Result<()> {
         let file = self.path.join(format!("fence.{:016x}.new", datanode::new_incarnation().nonce));
-        let claim = |owner: &str| private_fs::publish(&file, |file| file.write_all(owner.as_bytes()));
-        let owner =
-            claim("first").and_then(|()| claim("second")).and_then(|()| std::fs::read_to_string(&file));
+        let claimed = claim(&file, "first").and_then(|()| claim(&file, "second"));
+        let owner = claimed.and_then(|()| std::fs::read_to_string(&file));
         // A file that is left behind is never read.
         let _ = std::fs::remove_file(&file);
         if owner.is_ok_and(|owner| owner != "first") {
@@ -302,6 +305,19 @@ mod tests {
 
     fn make(path: &Path) -> Result<StorageId> {
         StorageId::open(path)
+    }
+
+    #[test]
+    fn a_directory_is_refused_if_a_second_claim_replaces_the_first() {
+        let place = tempfile::tempdir().unwrap();
+        let data = DataDirectory::open(place.path().join("data")).unwrap();
+        let storage = StorageDirectory::open(&place.path().join("shared"), &data).unwrap();
+        let files = || std::fs::read_dir(storage.path()).unwrap().count();
+        let before = files();
+        storage.check_fence().unwrap();
+        let error = storage.check_claims(|file, owner| std::fs::write(file, owner)).unwrap_err();
+        assert!(error.to_string().contains("Use another file system"), "{error}");
+        assert_eq!(files(), before);
     }
 
     /// Checks that eight threads that initialize the same new directory concurrently agree on its storage id.

@@ -238,6 +238,22 @@ async fn settings_that_lose_commits_are_refused_at_the_start_and_later() {
     assert_says(Postgres::connect(&read_only, "").await, "read-only");
 }
 
+/// The fence is broken in a database without regions, and in one with a region.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_database_whose_fence_was_changed_is_refused_at_the_start() {
+    for has_region in [false, true] {
+        let database = Database::start();
+        let store = Postgres::connect(&database.url(), SCHEMA).await.unwrap();
+        if has_region {
+            store.raise(claim(1, 1, 1)).await.unwrap();
+        }
+        let accepts_all = "CREATE OR REPLACE FUNCTION metasrv.fence(region_id bigint, claim_epoch bigint, process bigint) \
+                           RETURNS integer LANGUAGE sql AS 'SELECT pg_backend_pid()'";
+        database.execute(accepts_all).await;
+        assert_says(Postgres::connect(&database.url(), SCHEMA).await, "accepts a write of an older epoch");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_name_their_cause_and_their_kind() {
     let (database, store) = start().await;
