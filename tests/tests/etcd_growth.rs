@@ -40,7 +40,7 @@ async fn start(compaction: &str) -> (Cluster, Load) {
     cluster.leader().await;
     let addr = cluster.addrs().remove(0);
     let changing = Arc::default();
-    let node = |id| Datanode::new(id, REGIONS, &changing).on_shared_storage();
+    let node = |id| Datanode::new(id, REGIONS, &changing).on_shared_storage().fencing(true);
     let nodes = try_join_all((1..=NODES).map(|id| NodeClient::connect(&addr, node(id)))).await.unwrap();
     (cluster, Load { nodes, changing })
 }

@@ -39,6 +39,9 @@ pub struct Options {
     /// For `mixed`: run without followers and follower reads
     #[arg(long)]
     pub no_followers: bool,
+    /// For `mixed`: keep the storage on leases
+    #[arg(long)]
+    pub leases: bool,
     /// For `mixed`: inject only the kinds of faults with these prefixes
     #[arg(long, value_delimiter = ',', value_name = "KINDS")]
     pub only: Vec<String>,

@@ -155,7 +155,7 @@ struct Servers {
 
 impl Servers {
     async fn start(scale: Scale, flags: &str, has_nginx: bool) -> Result<Servers, String> {
-        let site = Secured::start_with(&[], 0).await;
+        let site = Secured::start(1, 0).await;
         let apps = Apps::new(site.directory(), &format!("{} {flags}", site.enrol_sidecars(KEYSPACE)));
         let servers = (0..=scale.nodes).map(|_| (None, format!("127.0.0.1:{}", free_port()))).collect();
         let mut this = Servers { servers, addrs: Arc::default(), nginx: None, crashes: 0, apps, site };

@@ -269,6 +269,12 @@ async fn a_short_round_passes() {
     run_short_round("directory").await;
 }
 
+/// Goal and method as above, on a storage that uses leases.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_short_round_passes_on_leases() {
+    run_short_round("directory --leases").await;
+}
+
 /// Goal and method as above, on an S3 server.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_short_round_passes_on_a_bucket() {

@@ -45,7 +45,7 @@ impl Pair {
         if skip::unless(python().exists().then_some(()).ok_or("run `make applications`".to_owned())) {
             return None;
         }
-        let site = Secured::start_with(&[], 0).await;
+        let site = Secured::start(1, 0).await;
         let mut apps = Apps::new(site.directory(), &format!("{} --keyspace app", site.enrol_sidecars("app")));
         let (mut pair, [option, script]) =
             (Pair { sidecars: Vec::new(), addrs: Vec::new(), status_addrs: Vec::new(), site }, shell(server));

@@ -34,10 +34,13 @@ faults! {
 pub fn check_options(options: &Options) -> Result<(), String> {
     let has_flags = options.seed.is_some()
         || options.no_followers
+        || options.leases
         || !options.only.is_empty()
         || !options.with.is_empty();
     if has_flags && Mixed::select(&options.fault).is_empty() {
-        return Err("--seed, --no-followers, --only and --with apply only to --fault mixed".to_owned());
+        return Err(
+            "--seed, --no-followers, --leases, --only and --with apply only to --fault mixed".to_owned()
+        );
     }
     let is_postgres = options.storage == Some(StorageKind::Postgres);
     if options.standby.is_some() && (!is_postgres || Mixed::select(&options.fault).is_empty()) {

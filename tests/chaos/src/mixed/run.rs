@@ -97,8 +97,12 @@ pub async fn run(order: &Order<Mixed>) -> (Figures, bool) {
     let first_seed = options.seed.unwrap_or_else(|| rand::random::<u32>().into());
     let mut flags = format!("--storage {}", order.storages[0]);
     flags.extend(
-        [(options.quick, " --quick"), (options.no_followers, " --no-followers")]
-            .map(|(is_set, flag)| if is_set { flag } else { "" }),
+        [
+            (options.quick, " --quick"),
+            (options.no_followers, " --no-followers"),
+            (options.leases, " --leases"),
+        ]
+        .map(|(is_set, flag)| if is_set { flag } else { "" }),
     );
     flags.extend(options.only.iter().map(|kind| format!(" --only {kind}")));
     flags.extend(options.with.iter().map(|kind| format!(" --with {kind}")));
@@ -161,6 +165,7 @@ async fn run_round(
         is_isolated: true,
         has_two_keyspaces: true,
         compacts_often: true,
+        keeps_to_leases: options.leases,
         ..Setup::default()
     };
     let mut world = World::start(setup).await?;
