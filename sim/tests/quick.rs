@@ -27,7 +27,7 @@ fn fixed_seeds_hold() {
 /// Goal: nothing is mistaken for another installation, a copy or an older state. Method: each scenario of that phase.
 #[test]
 fn twins_are_told_apart() {
-    // Seeds 6 to 8 wait for long leases, so a later rollback stands in for them.
+    // Seeds 6 to 8 wait for long leases, so the rollback of seed 10 stands in for them.
     for (from, seeds) in [("1", "5"), ("9", "2")] {
         let (output, said) = sim(&["--from", from, "--seeds", seeds, "--twins"]);
         assert!(output.status.success() && said.contains(&format!("0 of {seeds} seeds failed")), "{said}");

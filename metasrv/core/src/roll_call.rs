@@ -89,6 +89,11 @@ impl<P: Ord + Clone> RollCall<P> {
         self.absent.iter().filter(move |(_, (_, own))| own == pool).map(|(node, _)| *node)
     }
 
+    /// Returns whether the recorded process of a datanode has not returned, and its pool is held.
+    pub fn awaits(&self, node: &NodeKey, elapsed: Duration) -> bool {
+        self.absent.get(node).is_some_and(|(_, pool)| self.holds(pool, elapsed))
+    }
+
     /// Adds a process that the store records as running.
     pub fn expect(&mut self, node: NodeKey, process: Incarnation, pool: P) {
         self.pools.entry(pool.clone()).or_default().absent += 1;

@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | leases to fencing | a connected process fences, and no other kind is alive or has regions |
 //! | leases to fencing, after a restore | a process that fences has not ended: the lost history may have let it write past its lease |
+//! | leases to fencing, after a failed [roll call](crate::roll_call) | the same, for a process that has not answered it |
 //! | fencing to leases | each process that could write past its lease has ended, or an operator vouches for that |
 
 use crate::guard::Rule;

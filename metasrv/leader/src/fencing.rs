@@ -8,6 +8,7 @@
 //! On a storage that fences, an outage of metasrv or etcd stops no writer. That is safe because a datanode that would not
 //! raise the epoch is admitted only after all such writers have ended.
 
+mod absentees;
 mod changes;
 mod rosters;
 
@@ -15,7 +16,6 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use metasrv_core::guard::Rule;
-use metasrv_core::storage_kind;
 use metasrv_core::time::BootTime;
 use metasrv_store::schema::storage_kinds::StorageKinds;
 use parking_lot::{Mutex, RwLock};
@@ -24,6 +24,7 @@ use tokio::sync::{Notify, watch};
 use crate::nodes::{Node, NodeTable, original_storage};
 use crate::recovery::Recovery;
 use crate::term::TermHandles;
+use absentees::Absentees;
 
 /// The reason why a datanode that does not fence is kept out.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -50,8 +51,7 @@ struct State {
     inherited: Option<HashSet<String>>,
     /// The storages that wait for a change, and which the periodic review therefore covers.
     pending: HashSet<String>,
-    /// The storages for which an operator has vouched in this term.
-    vouched: HashSet<String>,
+    absentees: Absentees,
     /// Whether changes wait because a replica of release 0.1.4 may still lead.
     awaits_upgrade: bool,
 }
@@ -89,8 +89,9 @@ impl Fencing {
         recovery: &Arc<Recovery>,
         kinds: StorageKinds,
     ) -> Fencing {
+        let absentees = Absentees::new(nodes, &kinds, term.leadership.hold(), term.now());
         Fencing {
-            state: RwLock::new(State { kinds, ..State::default() }),
+            state: RwLock::new(State { kinds, absentees, ..State::default() }),
             writing: tokio::sync::Mutex::default(),
             requests: Mutex::default(),
             requested: Notify::new(),
@@ -120,12 +121,7 @@ impl Fencing {
 
     /// Returns whether the node's storage rejects its writes as soon as another process opens the region.
     pub fn is_storage_fenced(&self, node: &Node) -> bool {
-        let stored = self.state.read().kinds.get(original_storage(node.storage.id()));
-        storage_kind::is_fenced(
-            stored.is_some(),
-            stored.is_some_and(|it| it.is_inherited),
-            node.process.fences(),
-        )
+        self.state.read().kinds.is_fenced(original_storage(node.storage.id()), node.process.fences())
     }
 
     /// Returns whether no running process of the storages that `is_wanted` selects depends on its lease. Walks the datanodes.
@@ -164,7 +160,9 @@ impl Fencing {
     /// Returns whether a node gets only the leases that are still valid, because another process may hold its keys under
     /// routes that the store has lost.
     pub fn is_on_hold(&self, node: &Node, now: BootTime) -> bool {
-        self.term.leadership.hold().holds(node.storage.id(), now)
+        let is_held = self.term.leadership.hold().holds(node.storage.id(), now)
+            || self.state.read().absentees.contains(original_storage(node.storage.id()));
+        is_held
             && (!self.can_fence(node) || self.recovery.may_have_lost_writers(node))
             && Rule::LostTermsHoldGrants.is_enabled()
     }

@@ -132,7 +132,7 @@ impl PreparedTerm {
         let (control, requests_to_loop) = LoopHandle::new();
         let (heard, stamp) =
             (doubt.stamp, Stamp { term, began_at_ms: own.record.began_at_ms, ..Stamp::default() });
-        let hold = doubt.into_hold(&stamp, &nodes, &candidate.timing, read_back);
+        let hold = doubt.into_hold(&stamp, (&nodes, &agenda.fencing), &candidate.timing, read_back);
         let old_leases = (OldLeasesExpiredAt::new(read_back, wait), hold);
         let leadership = Arc::new(Leadership::new(
             (term, installation),

@@ -7,7 +7,8 @@ use std::time::Duration;
 use metasrv_client::{ClientError, MetaClient, MetaClientConfig, Route, Router};
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{
-    CreateKeyspaceRequest, MergeRequest, MigrateRegionRequest, PutRequest, RecoverRequest, SplitRequest,
+    CreateKeyspaceRequest, FencingRequest, MergeRequest, MigrateRegionRequest, PutRequest, RecoverRequest,
+    SplitRequest,
 };
 use metasrv_store::etcd::connection::Members;
 use metasrv_store::etcd::store::EtcdStore;
@@ -21,6 +22,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 use tonic::transport::Endpoint;
 
+use super::disk::STORAGE;
 use super::laws::{CHOICE, CREATED};
 use super::ledger::Ledger;
 use super::{KEYS, KEYSPACE, NAMES, Site};
@@ -101,6 +103,8 @@ pub(super) enum Command {
     Transfer(String),
     /// Runs `metactl recover`, with the names of keyspaces by id.
     Recover(BTreeMap<u64, String>),
+    /// Runs `metactl fencing release`.
+    Release,
 }
 
 impl Command {
@@ -143,6 +147,10 @@ impl Command {
                 client.operations().migrate_region(request).await.map(drop)
             }
             Command::Transfer(to) => client.admin().transfer_leadership(&to, REASON).await.map(drop),
+            Command::Release => {
+                let request = FencingRequest { release_storage: STORAGE.to_owned(), reason, on: None };
+                client.operations().fencing(request).await.map(drop)
+            }
             Command::Recover(names) => {
                 let names = names.into_iter().collect();
                 let request = RecoverRequest { reason, names, allow_gaps: true, ..RecoverRequest::default() };

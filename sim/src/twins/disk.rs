@@ -7,6 +7,9 @@ use async_trait::async_trait;
 use datanode::{Catalog, Epoch, KeyRange, OpenRequest, Recovery, RegionError, RegionId, StoredRegion};
 use parking_lot::{Mutex, MutexGuard};
 
+/// The id of a site's shared storage.
+pub(super) const STORAGE: &str = "data";
+
 /// The kinds of storage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
@@ -14,6 +17,8 @@ pub(super) enum Kind {
     Fencing,
     /// Compares epochs when a region opens, but accepts every write.
     Lenient,
+    /// Writes to the data of a storage that fences, but neither raises nor compares its epochs.
+    Blind,
     /// Stores nothing, as a sidecar's. Each region runs a program that stops slowly.
     Singleton,
     /// Each datanode has its own lenient storage, and names none.
@@ -40,6 +45,8 @@ pub(super) struct Content {
     installation: u64,
     entries: BTreeSet<String>,
     pub regions: BTreeMap<u64, Region>,
+    /// Whether every open fails. The regions that are open stay writable.
+    pub refuses_opens: bool,
 }
 
 /// The stored state of one region id.
@@ -81,6 +88,9 @@ impl Content {
 
     /// Raises a region's epoch, as the first step of an open.
     pub fn claim(&mut self, request: &OpenRequest, process: u64) -> Result<(), RegionError> {
+        if self.refuses_opens {
+            return Err(RegionError::new("the storage cannot be reached"));
+        }
         self.bind(request.installation)?;
         let region = self.regions.entry(request.region.0).or_default();
         if region.claim.0 >= request.epoch && region.claim != (request.epoch, process) {

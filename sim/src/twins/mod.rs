@@ -6,6 +6,7 @@
 mod clients;
 mod disk;
 mod handover;
+mod kinds;
 mod laws;
 mod ledger;
 mod node;
@@ -65,6 +66,8 @@ pub enum Scenario {
     Restart,
     /// Datanodes that name no storage have one each.
     PrivateDisks,
+    /// The storage goes from leases to fencing, and back.
+    Kinds,
 }
 
 /// The scenarios of consecutive numbers. Rollbacks have the most variants.
@@ -78,17 +81,21 @@ const ROTATION: [Scenario; 10] = [
     Scenario::Rollback,
     Scenario::Rollback,
     Scenario::Rollback,
-    Scenario::Rollback,
+    Scenario::Kinds,
 ];
 
 /// The rules whose removal this phase detects, each with its scenario and storage. The model or a unit test also checks most.
-const RULES: [(Rule, Scenario, Kind); 6] = [
+const RULES: [(Rule, Scenario, Kind); 10] = [
     (Rule::RequestNamesInstallation, Scenario::DatanodeAddress, Kind::Fencing),
     (Rule::UnnamedStorageIsPrivate, Scenario::PrivateDisks, Kind::Private),
     (Rule::DroppedHoldersAreAwaited, Scenario::Recreation, Kind::Singleton),
     (Rule::LostTermsHoldGrants, Scenario::Rollback, Kind::Singleton),
     (Rule::ColdLeaderHolds, Scenario::Rollback, Kind::Singleton),
     (Rule::StampsShowRollback, Scenario::Rollback, Kind::Singleton),
+    (Rule::StorageFencesIfAllDo, Scenario::Kinds, Kind::Fencing),
+    (Rule::LeasesNeedProof, Scenario::Kinds, Kind::Fencing),
+    (Rule::LostWritersCount, Scenario::Kinds, Kind::Fencing),
+    (Rule::RestoreAssumesFencing, Scenario::Kinds, Kind::Fencing),
 ];
 
 /// Returns the rules whose removal this phase detects.
@@ -121,6 +128,7 @@ pub fn run(
     let mut random = StdRng::seed_from_u64(seed ^ 0x7717);
     let drawn = match ROTATION[(number % ROTATION.len() as u64) as usize] {
         Scenario::PrivateDisks => (Scenario::PrivateDisks, Kind::Private),
+        Scenario::Kinds => (Scenario::Kinds, Kind::Fencing),
         scenario => (scenario, Kind::SHARED[random.random_range(0..Kind::SHARED.len())]),
     };
     let (scenario, kind) = mutation.and_then(detector).unwrap_or(drawn);
@@ -136,6 +144,7 @@ pub fn run(
         Scenario::Recreation => recreation::run(&mut world),
         Scenario::Restart => restart::of_everything(&mut world),
         Scenario::PrivateDisks => restart::of_private_disks(&mut world),
+        Scenario::Kinds => kinds::run(&mut world),
     };
     *now = world.now;
     result

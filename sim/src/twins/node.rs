@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::error::Error;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -19,11 +20,12 @@ use metasrv_proto::admin::{
 };
 use parking_lot::{Mutex, MutexGuard};
 use rand::RngExt as _;
+use tokio::sync::watch;
 use tokio::time::sleep;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
-use super::disk::{Disk, Kind};
+use super::disk::{Disk, Kind, STORAGE};
 use super::laws::{CHOICE, OWN_DATA, OWN_SITE};
 use super::ledger::{Creation, Ledger};
 use super::{KEYS, Site};
@@ -38,6 +40,9 @@ const WORK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The longest time that a singleton's program takes to stop, in milliseconds.
 const STOP_MS: u64 = 4_000;
+
+/// Time limit of a graceful shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One process of a datanode.
 pub(super) struct Node {
@@ -58,6 +63,8 @@ pub(super) struct Node {
 pub(super) struct State {
     keeper: OnceLock<Weak<RegionAliveKeeper>>,
     regions: Mutex<BTreeMap<RegionId, Open>>,
+    /// The term of the last heartbeat response.
+    term: Arc<AtomicU64>,
 }
 
 /// A region that is open for writing.
@@ -79,11 +86,12 @@ pub(super) struct Lease {
 }
 
 impl Node {
-    /// The main function of the process. Returns when the heartbeat task or the server ends.
+    /// The main function of the process. Returns when the heartbeat task or the server ends, or after a shutdown.
     pub async fn run(
         self: Arc<Node>,
         config: MetaClientConfig,
         incoming: Incoming,
+        mut shutdown: watch::Receiver<bool>,
     ) -> Result<(), Box<dyn Error>> {
         let client = MetaClient::try_new(config)?;
         let earlier = self.ledger.entries().identities.get(&(self.site, self.id)).copied();
@@ -94,13 +102,15 @@ impl Node {
             .for_each(|it| client.expect_identity(it));
         let mut options =
             HeartbeatTaskOptions::new(client.clone(), format!("{}:{PORT}", self.host), self.clone());
-        options.handlers = vec![Arc::new(Witness { site: self.site, client, ledger: self.ledger.clone() })];
+        let (ledger, term) = (self.ledger.clone(), Arc::clone(&self.state.term));
+        options.handlers = vec![Arc::new(Witness { site: self.site, client, ledger, term })];
         let task = HeartbeatTask::with_clock(options, self.clock.clone())?;
         self.state.keeper.get_or_init(|| Arc::downgrade(task.keeper()));
         task.start();
         let server = Server::builder().add_service(KeyValueServer::from_arc(Arc::clone(&self)));
         tokio::select! {
             biased;
+            _ = async { shutdown.changed().await.ok(); task.shutdown(SHUTDOWN_TIMEOUT).await } => Ok(()),
             end = task.ended() => Err(format!("{end:?}").into()),
             end = server.serve_with_incoming(incoming) => Ok(end?),
             () = self.work(task.keeper()) => Ok(()),
@@ -120,6 +130,11 @@ impl Node {
             (leads || runs) && !self.is_fenced(&open.lease)
         };
         self.regions().values().filter(is_held).map(|open| open.lease.clone()).collect()
+    }
+
+    /// Returns the term of the last heartbeat response, or 0 before the first.
+    pub fn term(&self) -> u64 {
+        self.state.term.load(Ordering::Relaxed)
     }
 
     fn keeper(&self) -> Option<Arc<RegionAliveKeeper>> {
@@ -229,7 +244,7 @@ impl RegionServer for Node {
                     self.stop(region).await;
                 }
             }
-        } else {
+        } else if self.kind != Kind::Blind {
             latency().await;
             self.disk.content().claim(request, self.serial)?;
             latency().await;
@@ -266,7 +281,7 @@ impl RegionServer for Node {
 
     async fn newest_epoch(&self, region: RegionId) -> Result<Epoch, RegionError> {
         let newest = self.disk.content().regions.get(&region.0).map_or(Epoch(0), |it| it.claim.0);
-        (self.kind != Kind::Singleton)
+        (!matches!(self.kind, Kind::Singleton | Kind::Blind))
             .then_some(newest)
             .ok_or_else(|| RegionError::new("it stores no epochs"))
     }
@@ -280,13 +295,13 @@ impl RegionServer for Node {
             Kind::Singleton => {
                 Abilities::default().with_slow_stop().without_stored_regions().with_call_reports(false)
             }
-            Kind::Private => Abilities::default(),
+            Kind::Private | Kind::Blind => Abilities::default(),
             _ => Abilities::default().with_recovery(&self.disk).with_catalog(&self.disk),
         }
     }
 
     fn storage(&self) -> Option<Storage> {
-        (self.kind != Kind::Private).then(|| Storage { id: "data".to_owned(), fences: self.kind.fences() })
+        (self.kind != Kind::Private).then(|| Storage { id: STORAGE.to_owned(), fences: self.kind.fences() })
     }
 
     fn writes_until_refused(&self) -> bool {
@@ -339,6 +354,7 @@ struct Witness {
     site: Site,
     client: MetaClient,
     ledger: Ledger,
+    term: Arc<AtomicU64>,
 }
 
 impl HeartbeatResponseHandler for Witness {
@@ -347,6 +363,7 @@ impl HeartbeatResponseHandler for Witness {
     }
 
     fn handle(&self, context: &mut ResponseContext<'_>) -> Result<HandleControl, HandlerError> {
+        self.term.store(context.term(), Ordering::Relaxed);
         let mut ledger = self.ledger.entries();
         ledger.identities.insert((self.site, self.client.member_id()), self.client.identity());
         if let Some(leader) = self.client.leader().filter(|leader| leader.term == context.term())

@@ -37,7 +37,7 @@ enum Evidence {
 
 /// The way in which the store goes back.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-enum Method {
+pub(super) enum Method {
     /// etcd's own backup, with its revisions and the id of its cluster.
     #[default]
     Backup,
@@ -220,7 +220,7 @@ impl Case {
 }
 
 /// Stops etcd, and starts it on its state at `revision`.
-fn replace_etcd(world: &mut World, method: Method, revision: i64) -> Step {
+pub(super) fn replace_etcd(world: &mut World, method: Method, revision: i64) -> Step {
     world.kill("etcd");
     let etcd = world.sites[&Site::Main]
         .etcd

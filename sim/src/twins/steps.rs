@@ -222,6 +222,15 @@ impl World {
             .map_or(Ok(()), |what| Err(broken(RESUMES, format!("after {limit:?}, {what}"))))
     }
 
+    /// Requires that the datanode on `host` gets a heartbeat response from the current leader within `limit`.
+    pub fn await_response(&mut self, host: &str, limit: Duration) -> Step {
+        self.require(limit, |world| {
+            let term = world.leader(Site::Main).map(|(_, term)| term);
+            let is_heard = world.nodes().any(|node| node.host == host && Some(node.term()) == term);
+            (!is_heard).then(|| format!("{host} has no response from the leader"))
+        })
+    }
+
     /// Returns the longest wait for earlier leases that a replica of the main site may need, given its setting.
     pub fn longest_wait(&self, region_lease: Duration) -> Duration {
         metasrv_core::timing::takeover_wait(self.timing.election_ttl, 4 * region_lease)

@@ -86,6 +86,8 @@ pub(super) struct World {
     pub now: u64,
     pub random: StdRng,
     pub kind: Kind,
+    /// The machines whose next datanode has another kind.
+    pub kinds: BTreeMap<String, Kind>,
     pub timing: Timing,
     pub sites: BTreeMap<Site, Installation>,
     pub ledger: Ledger,
@@ -122,9 +124,9 @@ impl World {
         };
         let net = Net::new(random.random(), weather, trace.clone());
         net.advance(now);
-        let (sites, ledger, machines, private_disks) = Default::default();
+        let (kinds, sites, ledger, machines, private_disks) = Default::default();
         let mut world =
-            World { now, random, kind, timing, sites, ledger, net, trace, machines, private_disks };
+            World { now, random, kind, kinds, timing, sites, ledger, net, trace, machines, private_disks };
         world.start(OPERATOR, Role::Operator);
         world
     }
@@ -216,7 +218,12 @@ impl World {
             Role::Datanode(site, id) => {
                 let process = Arc::clone(node.insert(self.new_node(site, id, name, clock)));
                 let config = self.client_config(site, name, meta::Role::Datanode, id);
-                Box::pin(logged(trace, name.to_owned(), process.run(config, network.listen(node::PORT))))
+                let told = shutdown.insert(watch::Sender::new(false)).subscribe();
+                Box::pin(logged(
+                    trace,
+                    name.to_owned(),
+                    process.run(config, network.listen(node::PORT), told),
+                ))
             }
             Role::Frontend(site) => {
                 let config = self.client_config(site, name, meta::Role::Frontend, 0);
@@ -236,7 +243,8 @@ impl World {
             Kind::Private => self.private_disks.entry(id).or_default().clone(),
             _ => self.sites[&site].disk.clone(),
         };
-        let (kind, ledger, serial) = (self.kind, self.ledger.clone(), self.ledger.entries().next_number());
+        let kind = self.kinds.get(host).copied().unwrap_or(self.kind);
+        let (ledger, serial) = (self.ledger.clone(), self.ledger.entries().next_number());
         Arc::new(Node {
             site,
             id,
@@ -267,7 +275,7 @@ impl World {
         (machine.node, machine.restarts_at) = (None, None);
     }
 
-    /// Asks a replica to exit for good, as SIGTERM does.
+    /// Asks a replica or a datanode to exit for good, as SIGTERM does.
     pub fn shut_down(&mut self, name: &str) {
         let Some(machine) = self.machines.get_mut(name) else { return };
         self.trace.say(name, "is shut down");

@@ -106,6 +106,8 @@ thread_local! {
     static REFUSING_NODES: std::cell::RefCell<Vec<u64>> = const { std::cell::RefCell::new(Vec::new()) };
     /// The setting `unnamed-storage` of the next leader.
     static UNNAMED_STORAGE: std::cell::Cell<Option<&'static str>> = const { std::cell::Cell::new(Some("unnamed")) };
+    /// Whether the next leader has not heard its predecessor.
+    static IS_COLD: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
     /// The mailbox of the latest leader.
     static MAILBOX: std::cell::Cell<Option<Arc<HeartbeatMailbox>>> = const { std::cell::Cell::new(None) };
 }
@@ -141,6 +143,7 @@ async fn win_election(
         mailbox: Arc::new(HeartbeatMailbox::new(pushers.clone())),
         peers: PeerConnector::new(Dialer::over(Arc::new(SilentNetwork))),
         store: seen,
+        trusts_store: !IS_COLD.get(),
         unnamed_storage: UNNAMED_STORAGE.get().map(str::to_owned),
         ..candidate(store)
     };

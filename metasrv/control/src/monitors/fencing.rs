@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use metasrv_leader::{Leader, Reply, answer};
+use metasrv_leader::{ControlError, Leader, Reply, answer};
 use metasrv_proto::admin::{FencingRequest, FencingResponse};
 
 use crate::context::Context;
@@ -24,10 +24,22 @@ impl StorageReleases {
         }
         let leader = Arc::clone(&cx.leader);
         self.0.spawn(&cx.leader, async move {
-            let released = leader.fencing().release(&request.release_storage, &request.reason).await;
+            let released = release(&leader, &request.release_storage, &request.reason).await;
             answer(reply, released.map(|()| describe(&leader)));
         });
     }
+}
+
+/// Records that the storage's writers have exited, and returns it to leases.
+async fn release(leader: &Leader, storage: &str, reason: &str) -> Result<(), ControlError> {
+    for (node, process) in leader.fencing().unproven_writers(storage)? {
+        let stored =
+            leader.registrar().confirm_exit(&node, process.nonce, "an operator vouches for it").await;
+        let failed =
+            |_| ControlError::Refused(format!("the exit of {node:#} was not stored. Run the command again"));
+        stored.map_err(failed)?;
+    }
+    leader.fencing().release(storage, reason).await
 }
 
 fn describe(leader: &Leader) -> FencingResponse {

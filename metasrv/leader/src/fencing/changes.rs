@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
 
-use metasrv_core::id::NodeKey;
+use metasrv_core::id::{Incarnation, NodeKey};
 use metasrv_proto::admin::{CandidateRecord, FencingRecord, StorageRecord, StoredEvent};
 use metasrv_store::schema::event;
 use metasrv_store::schema::record::{self, Versioned};
@@ -83,7 +83,9 @@ impl Fencing {
                 let is_requested = timeout(interval, self.requested.notified()).await.is_ok();
                 let is_pending = {
                     let state = self.state.read();
-                    !state.pending.is_empty() || state.kinds.active_switch().is_some()
+                    !state.pending.is_empty()
+                        || !state.absentees.is_empty()
+                        || state.kinds.active_switch().is_some()
                 };
                 if !(is_requested || is_pending || has_failed || self.is_restored()) {
                     continue;
@@ -160,11 +162,13 @@ impl Fencing {
     fn plan(&self, wanted: &BTreeSet<String>) -> BTreeMap<String, Update> {
         let (mut rosters, is_restored) = (self.nodes.run_walk(|| self.rosters()), self.is_restored());
         wanted.iter().for_each(|id| _ = rosters.entry(id.clone()).or_default());
+        let now = self.term.now();
+        self.state.write().absentees.update(self.term.leadership.hold(), now);
         let (mut plan, mut pending, state) = (BTreeMap::new(), HashSet::new(), self.state.read());
         for (id, Roster { members, datanodes, regions, .. }) in rosters {
             let stored = state.kinds.get(&id);
             let is_doubted =
-                is_restored && members.must_fence_after_restore() && !state.vouched.contains(&id);
+                (is_restored && members.must_fence_after_restore()) || state.absentees.is_overdue(&id, now);
             let starts = |why: &str| {
                 (stored.is_none() && regions > 0).then(|| event::fencing_on(&format!("storage {id}: {why}")))
             };
@@ -172,7 +176,7 @@ impl Fencing {
             let has_other_kind = members.needs_leases || wanted.contains(&id);
             let update = match stored {
                 _ if is_doubted && !new.has_lost_writer => {
-                    let why = "its datanodes may have written past their leases before the restore";
+                    let why = "its datanodes may have written past their leases before a restore";
                     Some((Some(StorageRecord { has_lost_writer: true, ..new }), starts(why)))
                 }
                 None if members.may_fence() => Some((Some(new), starts("all its datanodes fence"))),
@@ -245,6 +249,28 @@ impl Fencing {
         self.store(plan(), false).await
     }
 
+    /// Returns the processes for whose end an operator vouches by releasing a storage. The caller must record their exits
+    /// first, or a later leader would doubt them again.
+    ///
+    /// # Errors
+    /// A datanode that fences is connected.
+    pub fn unproven_writers(&self, storage: &str) -> Result<Vec<(NodeKey, Incarnation)>, ControlError> {
+        let is_doubted = {
+            let state = self.state.read();
+            state.kinds.get(storage).is_some() || state.absentees.contains(storage)
+        };
+        if !is_doubted {
+            return Ok(Vec::new());
+        }
+        self.check_stopped(storage)?;
+        let writers = self.nodes.datanodes().filter(|node| {
+            original_storage(node.storage.id()) == storage
+                && node.process.fences() == Some(true)
+                && !node.is_dead()
+        });
+        Ok(writers.filter_map(|node| Some((*node.key(), node.process.current()?))).collect())
+    }
+
     /// Returns a storage to leases, because an operator vouches that none of its processes still writes.
     ///
     /// # Errors
@@ -257,6 +283,7 @@ impl Fencing {
             return Err(ControlError::Refused(why));
         }
         if self.state.read().kinds.get(storage).is_none() {
+            self.state.write().absentees.remove(storage);
             return Ok(());
         }
         // The mark would withdraw the permission of a connected datanode, so a mistaken command must end before it.
@@ -269,9 +296,7 @@ impl Fencing {
             self.check_stopped(storage)?;
             let why = format!("storage {storage}: an operator vouches that its writers have ended. {reason}");
             let update = (None, Some(event::fencing_off(why.trim_end())));
-            self.store([(storage.to_owned(), update)].into(), false).await?;
-            self.state.write().vouched.insert(storage.to_owned());
-            Ok(())
+            Ok(self.store([(storage.to_owned(), update)].into(), false).await?)
         };
         let released = released.await;
         self.state.write().changing.clear();
@@ -342,6 +367,7 @@ impl Fencing {
         for (id, (new, _)) in batch {
             tracing::info!(term = %self.term.number(), storage = id, fences = new.is_some(), "stored the kind of a storage");
             state.pending.remove(id);
+            state.absentees.remove(id);
             match *new {
                 Some(value) => state.kinds.storages.insert(id.clone(), Versioned { value, revision }),
                 None => state.kinds.storages.remove(id),

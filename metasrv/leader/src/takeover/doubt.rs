@@ -11,11 +11,12 @@ use metasrv_core::stamp::{Ledger, Stamp};
 use metasrv_core::time::BootTime;
 use metasrv_core::timing::Timing;
 use metasrv_proto::admin::LastChangeRecord;
+use metasrv_store::schema::storage_kinds::StorageKinds;
 use metasrv_store::schema::terms::StoredTerms;
 use metasrv_store::store::Record;
 
 use super::candidate::Candidate;
-use crate::nodes::Node;
+use crate::nodes::{Node, original_storage};
 use crate::term::Hold;
 
 /// The evidence of a rollback at the start of a term.
@@ -55,11 +56,11 @@ impl StoreDoubt {
         if self.doubt == Doubt::None { 0 } else { millis(self.wait) }
     }
 
-    /// Begins the hold of the term. `own` is its stamp, and `nodes` are as the store records them.
+    /// Begins the hold of the term. `own` is its stamp. `nodes` and `kinds` are as the store records them.
     pub fn into_hold(
         mut self,
         own: &Stamp,
-        nodes: &DashMap<NodeKey, Box<Node>>,
+        (nodes, kinds): (&DashMap<NodeKey, Box<Node>>, &StorageKinds),
         timing: &Timing,
         since: BootTime,
     ) -> Hold {
@@ -72,8 +73,13 @@ impl StoreDoubt {
             for node in nodes.iter().filter(|node| node.key().role == Role::Datanode) {
                 let is_lost =
                     node.regions.is_empty() && (1..lost_before).contains(&node.liveness.last_activity_ms());
-                let process =
-                    node.process.current().filter(|_| !is_lost && node.process.exit_proof().is_none());
+                // If the lost history has made its storage fence, it may have returned, and write without a lease.
+                let may_write = node.process.fences() == Some(true)
+                    && kinds.get(original_storage(node.storage.id())).is_none();
+                let process = node
+                    .process
+                    .current()
+                    .filter(|_| (!is_lost || may_write) && node.process.exit_proof().is_none());
                 process
                     .into_iter()
                     .for_each(|process| roll.expect(*node.key(), process, Arc::clone(node.storage.id())));

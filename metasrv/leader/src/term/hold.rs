@@ -84,6 +84,11 @@ impl Hold {
         self.with(now, |roll, _| roll.absentees(storage).take(limit).collect()).unwrap_or_default()
     }
 
+    /// Returns whether the roll call still waits for the recorded process of a datanode.
+    pub(crate) fn awaits(&self, node: &NodeKey, now: BootTime) -> bool {
+        self.with(now, |roll, elapsed| roll.awaits(node, elapsed)).unwrap_or_default()
+    }
+
     /// Judges the stamp of a process. Returns whether it is this term's first proof of a rollback.
     pub(crate) fn judge(&self, stamp: &Stamp, now: BootTime) -> bool {
         if !self.ledger.lacks(stamp) {

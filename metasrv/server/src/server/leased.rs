@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use metasrv_base::format::{format_count, format_named};
-use metasrv_core::storage_kind::is_fenced;
 use metasrv_leader::{Leader, original_storage};
 use metasrv_store::mirror::state::MirroredState;
 use metasrv_store::schema::region::Region;
@@ -34,9 +33,9 @@ impl LeasedRegions {
         if state.fencing.has_any() {
             for (node, regions) in &state.routes {
                 let process = state.processes.get(node).map(|it| &it.value);
-                let stored = process.and_then(|it| state.fencing.get(original_storage(&it.storage)));
-                let is_inherited = stored.is_some_and(|it| it.is_inherited);
-                if !is_fenced(stored.is_some(), is_inherited, process.and_then(|it| it.fences)) {
+                if !process
+                    .is_some_and(|it| state.fencing.is_fenced(original_storage(&it.storage), it.fences))
+                {
                     regions.values().for_each(|region| tally.add(region));
                 }
             }

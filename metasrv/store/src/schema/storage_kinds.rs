@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use metasrv_core::storage_kind;
 use metasrv_proto::admin::{FencingRecord, StorageRecord};
 
 use super::record::Versioned;
@@ -31,6 +32,13 @@ impl StorageKinds {
             |it: &FencingRecord| !storage.is_empty() && it.exempt_storages.iter().all(|id| id != storage);
         let own = self.storages.get(storage).map(|it| it.value);
         own.or_else(|| self.active_switch().is_some_and(is_switched).then_some(INHERITED))
+    }
+
+    /// Returns whether the regions of a process on `storage` may move without a wait for its lease. `fences` is what the
+    /// process has declared.
+    pub fn is_fenced(&self, storage: &str, fences: Option<bool>) -> bool {
+        let stored = self.get(storage);
+        storage_kind::is_fenced(stored.is_some(), stored.is_some_and(|it| it.is_inherited), fences)
     }
 
     /// Returns whether any storage may fence.

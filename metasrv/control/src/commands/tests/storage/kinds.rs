@@ -97,6 +97,36 @@ async fn a_restore_of_a_record_that_says_leases_admits_no_other_kind() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_operator_vouches_once_for_all_later_leaders() {
+    let mut world = World::with_fencers(&["s"], 1, [1]).await;
+    world.change_leader().await;
+    world.release().await.unwrap();
+    world.change_leader().await;
+    world.leader.leases().hold_for(Duration::ZERO);
+    world.advance(2, []).await;
+    assert_eq!(world.admit_unfenced(false).await, Ok(()));
+}
+
+/// No process returns, so nothing shows whether the store was rolled back to a time at which the storage used leases.
+#[tokio::test(start_paused = true)]
+async fn a_storage_fences_if_a_process_that_fences_misses_a_failed_roll_call() {
+    for has_exited in [false, true] {
+        let mut world = World::with_fencers(&["s", "s"], 1, [2]).await;
+        if has_exited {
+            world.exit(2).await;
+        }
+        IS_COLD.set(true);
+        world.change_leader().await;
+        IS_COLD.set(false);
+        let hold = world.leader.leadership().hold().remaining(world.clock.now()).as_secs();
+        world.advance(hold - 3, []).await;
+        assert!(!world.fences().await, "a slow datanode must not shut out the others");
+        world.advance(3, []).await;
+        assert_eq!(world.fences().await, !has_exited);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn nothing_is_stored_while_release_0_1_4_may_lead() {
     for switch in [None, Some(false), Some(true)] {
         let mut world = World::new(0, 0).await;
