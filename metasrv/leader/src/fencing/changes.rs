@@ -15,6 +15,7 @@ use metasrv_store::store::fenced::{CommitError, Write};
 use metasrv_store::store::{Change, Record};
 use tokio::time::{sleep, timeout};
 
+use super::absentees::Absentees;
 use super::rosters::Roster;
 use super::{Fencing, NotAdmitted};
 use crate::channels::ControlError;
@@ -134,6 +135,8 @@ impl Fencing {
         let awaits_upgrade = may_have_older && !is_urgent && self.has_older_replica().await?;
         self.state.write().awaits_upgrade = awaits_upgrade;
         if awaits_upgrade {
+            // No storage has begun to fence beside such a replica, so an absentee keeps to its lease.
+            self.state.write().absentees = Absentees::default();
             return Ok(());
         }
         if has_switch {
