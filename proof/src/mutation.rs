@@ -481,7 +481,10 @@ fn scope_of_slip(slip: Slip) -> Scope {
         | Slip::MoveForgetsServed
         | Slip::CopyKeepsId
         | Slip::CatchUpAddsOne => COPIED,
-        Slip::KindIsNotStored | Slip::ChangingStorageAdmits | Slip::ChangingStorageAllows => KINDS,
+        Slip::KindIsNotStored
+        | Slip::ChangingStorageAdmits
+        | Slip::ChangingStorageAllows
+        | Slip::ChangingStorageSkipsWaits => KINDS,
         Slip::WaitsForSetting | Slip::ResignationLowersRecord | Slip::GrantsAfterOlderRestore => LENGTHENED,
         Slip::HoldRenewsLapsedLease | Slip::HoldIsNotInherited => ROLLED_BACK,
     }

@@ -123,6 +123,7 @@ slips! {
     KindIsNotStored = "a leader keeps only in its memory that a storage fences",
     ChangingStorageAdmits = "a leader admits a datanode that does not fence while its storage starts to fence",
     ChangingStorageAllows = "a leader allows writes past a lease while their storage returns to leases",
+    ChangingStorageSkipsWaits = "a leader moves a region before its lease has expired while its storage returns to leases",
     WaitsForSetting = "a leader waits only for the configured length of its own leases",
     ResignationLowersRecord = "a resignation writes the configured length of leases to the term's record",
     GrantsAfterOlderRestore = "a leader grants at once after a restore that has waited only for the configured lease",

@@ -97,11 +97,6 @@ impl World {
         self.nodes.iter().chain(&self.replaced)
     }
 
-    /// Returns whether the leader may take the region from a datanode, or give it to that datanode's next process.
-    fn is_free(&self, at: usize) -> bool {
-        !self.nodes[at].has_lease || is_fenced(self.leader.relies, false, Some(self.nodes[at].fences))
-    }
-
     fn elect(&mut self, is_older: bool) {
         self.nodes.iter_mut().for_each(|node| node.is_connected = false);
         self.leader = Leader { is_older, relies: self.record.is_some() && !is_older, is_changing: false };
@@ -151,7 +146,7 @@ impl Specification for Bounds {
             Step::Restarts { at, fences } => return model.restart(world, at, fences),
             Step::Receives(at) => {
                 let (owner, epoch) = world.route.unzip();
-                let is_free = owner.is_none_or(|it| it != at && world.is_free(it));
+                let is_free = owner.is_none_or(|it| it != at && model.is_free(world, it));
                 let epoch = epoch.unwrap_or(0) + 1;
                 (is_free && world.nodes[at].is_connected && epoch <= model.bounds.epochs).then_some(())?;
                 world.route = Some((at, epoch));
@@ -238,6 +233,13 @@ impl Specification for Bounds {
 }
 
 impl StorageKinds {
+    /// Returns whether the leader may take the region from a datanode, or give it to that datanode's next process.
+    fn is_free(&self, world: &World, at: usize) -> bool {
+        let (Leader { relies, is_changing, .. }, node) = (world.leader, world.nodes[at]);
+        let relies = relies && (!is_changing || self.makes(Slip::ChangingStorageSkipsWaits));
+        !node.has_lease || is_fenced(relies, false, Some(node.fences))
+    }
+
     fn admits(&self, world: &World, fences: bool) -> bool {
         let is_closed = world.leader.is_changing && !self.makes(Slip::ChangingStorageAdmits);
         fences || !(world.leader.relies || is_closed)
@@ -246,7 +248,7 @@ impl StorageKinds {
     /// Records the next process of a datanode. The region stays, under the next epoch.
     fn restart(&self, world: &mut World, at: usize, fences: bool) -> Option<()> {
         let old = world.nodes[at];
-        (self.admits(world, fences) && world.is_free(at) && !old.is_connected).then_some(())?;
+        (self.admits(world, fences) && self.is_free(world, at) && !old.is_connected).then_some(())?;
         if let Some((_, epoch)) = world.route.as_mut().filter(|(owner, _)| *owner == at) {
             *epoch += 1;
             (*epoch <= self.bounds.epochs).then_some(())?;

@@ -45,7 +45,7 @@ pub enum NotAdmitted {
 #[derive(Default)]
 struct State {
     kinds: StorageKinds,
-    /// The storages whose kind is about to change. They admit only datanodes that fence, and allow no write past a lease.
+    /// The storages whose kind is about to change. They admit only datanodes that fence, and keep the lease rules.
     changing: HashSet<String>,
     /// While the switch of release 0.1.4 is being replaced: the storages that get a record. No other allows such writes.
     inherited: Option<HashSet<String>>,
@@ -119,9 +119,11 @@ impl Fencing {
         !state.kinds.has_any() && state.changing.is_empty()
     }
 
-    /// Returns whether the node's storage rejects its writes as soon as another process opens the region.
+    /// Returns whether the node's storage rejects its writes as soon as another process opens the region. While a storage
+    /// returns to leases, that process may be one that does not fence.
     pub fn is_storage_fenced(&self, node: &Node) -> bool {
-        self.state.read().kinds.is_fenced(original_storage(node.storage.id()), node.process.fences())
+        let (state, storage) = (self.state.read(), original_storage(node.storage.id()));
+        state.kinds.is_fenced(storage, node.process.fences()) && !state.changing.contains(storage)
     }
 
     /// Returns whether no running process of the storages that `is_wanted` selects depends on its lease. Walks the datanodes.
@@ -176,6 +178,8 @@ impl Fencing {
     /// storage that fences, and during a hold that spares the node. A node that has not reconnected may be such a one.
     pub(crate) fn must_fence_drops(&self, node: &Node, now: BootTime) -> bool {
         let may_fence = self.can_fence(node) || !node.liveness.is_seen();
-        self.is_storage_fenced(node) || (may_fence && self.term.leadership.hold().is_open(now))
+        let is_stored =
+            self.state.read().kinds.is_fenced(original_storage(node.storage.id()), node.process.fences());
+        is_stored || (may_fence && self.term.leadership.hold().is_open(now))
     }
 }
