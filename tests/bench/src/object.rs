@@ -4,7 +4,6 @@ mod backups;
 
 use std::time::Duration;
 
-use datanode_object::CHECK_FOLDER;
 use datanode_object::object_store::{ObjectMeta, ObjectStoreExt as _};
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -100,10 +99,10 @@ async fn quiet_for(setup: &Setup, length: Duration) {
     .await;
 }
 
-/// Lists all objects other than those of storage checks.
+/// Lists all objects other than the storage checks and the marks that a datanode refreshes.
 async fn list_data(setup: &Setup) -> Vec<ObjectMeta> {
     let mut objects: Vec<ObjectMeta> = setup.store.list(None).try_collect().await.expect("a listing");
-    objects.retain(|object| !object.location.as_ref().starts_with(CHECK_FOLDER));
+    objects.retain(|object| !object.location.as_ref().starts_with("scratch/"));
     objects
 }
 

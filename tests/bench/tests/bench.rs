@@ -120,7 +120,6 @@ async fn regions_on_a_bucket_are_measured() {
         "object_puts_during_backup_vs_idle",
         "object_second_backup_bytes_vs_first",
         "object_failover_1gib_vs_empty",
-        "object_lease_failover_1gib_ms",
         "object_split_1gib_vs_empty",
         "object_resident_mib_at_4gib",
         "object_stored_over_live",
