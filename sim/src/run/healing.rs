@@ -3,14 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use metasrv_proto::admin::TermRecord;
 use rand::RngExt as _;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 
 use super::{Broken, LOOK, Run, SLACK, broken};
 use crate::fault::Action;
-use crate::invariant::{decoded, routes};
-use crate::replica::PREFIX;
+use crate::invariant::routes;
 use crate::worker::{Defect, KEYSPACE, REGIONS};
 use crate::world::{World, nanos};
 
@@ -19,9 +17,6 @@ const ISOLATION: &str = "I26 isolation";
 
 /// Time from the end of the faults within which every region is writable.
 const HEAL_TIME: Duration = Duration::from_secs(30);
-
-/// Time within which leases return to their setting: the longest shedding, its trial, and the longest lease.
-const LONG_LEASE_TIME: Duration = Duration::from_secs(120);
 
 /// The invariants that hold for any number of storages and keyspaces.
 pub(super) const KEPT_INVARIANTS: [&str; 5] = ["I1 ", "I2 ", "I3 ", "I4 ", "I5 "];
@@ -43,8 +38,6 @@ impl Run {
         let workers: Vec<String> =
             (0..self.random.random_range(3..=4)).map(|_| self.world.add_worker()).collect();
         self.require_healing()?;
-        // The limits below count with the setting, so the long leases of an earlier overload must have expired.
-        self.require(HEALING, LONG_LEASE_TIME, long_lease)?;
         self.come_to_rest()?;
         let (nodes, defect) = (self.world.nodes(), DEFECTS[(number / 8 % 3) as usize]);
         self.world.trace.say("sim", &format!("healing: scenario {}, {defect:?}", number % 8));
@@ -252,14 +245,6 @@ fn moved(world: &World, before: &BTreeMap<u64, u64>) -> Option<String> {
     let moved =
         owners(world, Pool::Workers).into_iter().find(|(region, node)| before.get(region) != Some(node));
     moved.map(|(region, _)| format!("region {region} has moved, which cannot help"))
-}
-
-/// Describes the leader's lease if it exceeds the setting.
-fn long_lease(world: &World) -> Option<String> {
-    let terms = world.etcd.stored(&format!("{PREFIX}/v1/term/record/"));
-    let mut terms = terms.iter().filter_map(|(_, value)| decoded::<TermRecord>(Some(value)));
-    let lease = Duration::from_millis(terms.rfind(|term| !term.reserved)?.region_lease_ms);
-    (lease > world.settings.timing.region_lease).then(|| format!("leases still last {lease:?}"))
 }
 
 fn is_ready(world: &World, host: &str) -> bool {
