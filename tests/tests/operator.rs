@@ -212,7 +212,7 @@ async fn four_things_happen_and_the_history_has_ten_lines_at_most() {
         assert!(events.iter().any(|it| it["id"] == event["cause_id"] && it["kind"] == cause), "{event}");
     }
     assert!(events.iter().all(|it| it["actor_verified"] == (it["actor"] == "metasrv")), "{events:?}");
-    let time = line(" leads").split(' ').next().unwrap();
+    let time = line("datanode 3 lost").split(' ').next().unwrap();
     has(&done(&cluster, &format!("history region 3 --at {time}")).await.data, &["region_created"]);
 }
 

@@ -6,6 +6,7 @@
 //! grant since the plan was made. The region then stays claimed until the outcome is certain.
 
 mod evacuation;
+pub mod presence;
 mod reopening;
 mod targets;
 
@@ -454,7 +455,12 @@ fn withhold(
 
 impl Failover {
     fn start_batch(&mut self, cx: &mut Context, batch: &[(RouteChange, String)], is_evacuation: bool) {
-        let trusted_until = cx.leader.clock().now() + SILENCE_GRACE_PERIOD;
+        let now = cx.leader.clock().now();
+        let trusted_until = now + SILENCE_GRACE_PERIOD;
+        // The loss is the failover's cause, and the next count of the fleet would report it too late.
+        for from in batch.iter().map(|(change, _)| change.from).collect::<BTreeSet<_>>() {
+            presence::report_change(cx, &from, now);
+        }
         cx.leader.quarantine().expect_regions(batch.iter().map(|(change, _)| (change.region, change.to)));
         for (change, _) in batch {
             let nodes = cx.leader.nodes();

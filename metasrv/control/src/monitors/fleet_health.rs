@@ -20,10 +20,10 @@ use metasrv_core::time::BootTime;
 use metasrv_proto::admin::StoredEvent;
 use metasrv_store::schema::event;
 
-use super::presence;
 use crate::context::pools::Loss;
 use crate::context::settings::OperatorSettings;
 use crate::context::{Context, TICK_INTERVAL};
+use crate::failover::presence;
 use metasrv_base::metrics::NodeGauges;
 use metasrv_leader::Node;
 

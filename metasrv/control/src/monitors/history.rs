@@ -12,8 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_core::time::BootTime;
-use metasrv_proto::admin::StoredEvent;
-use metasrv_store::store::fenced::CommitError;
+use metasrv_store::store::fenced::{CommitError, Write};
 
 use crate::context::Context;
 use crate::context::tasks::Tasks;
@@ -54,10 +53,9 @@ impl HistoryWriter {
             return;
         }
         let leader = Arc::clone(&cx.leader);
-        let (id, pending_events) = leader.writer().take_pending_events();
-        if !pending_events.is_empty() {
+        if let Some(entry) = leader.writer().take_pending_entry() {
             self.busy = true;
-            self.tasks.spawn(&cx.leader, write(leader, id, pending_events));
+            self.tasks.spawn(&cx.leader, write(leader, entry));
         } else if now >= self.trim_at {
             self.busy = true;
             self.trim_at = now + TRIM_INTERVAL;
@@ -66,10 +64,9 @@ impl HistoryWriter {
     }
 }
 
-async fn write(leader: Arc<Leader>, id: u64, events: Vec<StoredEvent>) {
-    let count = events.len();
-    if let Err(error) = leader.writer().write_events(id, events).await {
-        tracing::warn!(term = %leader.leadership().term(), %error, count, "failed to store events; they are missing from the history");
+async fn write(leader: Arc<Leader>, entry: Write) {
+    if let Err(error) = leader.writer().write_entry(entry).await {
+        tracing::warn!(term = %leader.leadership().term(), %error, "failed to store events; they are missing from the history");
     }
 }
 

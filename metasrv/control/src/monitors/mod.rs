@@ -10,7 +10,6 @@ pub mod history;
 pub mod impairment;
 pub mod placement_audit;
 pub mod ports;
-pub mod presence;
 pub mod quarantine;
 pub mod recovery;
 pub mod settings_upkeep;

@@ -41,6 +41,8 @@ const MAX_EVENTS_PER_WINDOW: usize = 64;
 pub(crate) struct PendingEvents {
     /// Id of the history entry that the queued events will be written to.
     id: u64,
+    /// Wall-clock time at which the first event of that entry was queued.
+    at_ms: u64,
     events: Vec<StoredEvent>,
     /// Times at which rate-limited events were last queued, by kind and then by node and region.
     last_queued: BTreeMap<String, BTreeMap<(u64, u64), BootTime>>,
@@ -222,22 +224,23 @@ impl TermWriter {
         // A procedure's first event has the procedure's id, so that any leader can name it as the cause of later ones.
         let begun = events.iter().find(|event| EventKind::from(event.kind.as_str()).begins_procedure());
         let id = begun.map_or_else(|| self.new_id(), |begun| begun.procedure_id);
-        Some(self.history_write(id, events))
+        // A failover can follow a datanode's loss within a millisecond. Their times must still show that order.
+        let (queued_at_ms, now_ms) = (self.pending_events.lock().at_ms, wall_clock_ms());
+        Some(self.history_write(id, now_ms.saturating_add((now_ms == queued_at_ms).into()), events))
     }
 
-    fn history_write(&self, id: u64, mut events: Vec<StoredEvent>) -> Write {
+    fn history_write(&self, id: u64, at_ms: u64, mut events: Vec<StoredEvent>) -> Write {
         self.sidecar_names.label(&mut events);
-        let value =
-            record::encode(&EventsRecord { term: self.leadership.term.0, at_ms: wall_clock_ms(), events });
+        let value = record::encode(&EventsRecord { term: self.leadership.term.0, at_ms, events });
         Write { change: Change::Put { key: self.keys.timeline_entry(id), value }, expected_mod_revision: 0 }
     }
 
-    /// Writes events to the history in a transaction of their own.
+    /// Writes an entry of the history in a transaction of its own.
     ///
     /// # Errors
     /// [`CommitError`] if the transaction fails.
-    pub async fn write_events(&self, id: u64, events: Vec<StoredEvent>) -> Result<(), CommitError> {
-        self.commit(vec![self.history_write(id, events)]).await.map(drop)
+    pub async fn write_entry(&self, entry: Write) -> Result<(), CommitError> {
+        self.commit(vec![entry]).await.map(drop)
     }
 
     /// Returns the key and size of every history entry, oldest first. The history can be many times larger
@@ -278,7 +281,7 @@ impl TermWriter {
     pub fn queue_event(&self, event: StoredEvent) -> u64 {
         let mut pending = self.pending_events.lock();
         if pending.events.is_empty() {
-            pending.id = self.new_id();
+            (pending.id, pending.at_ms) = (self.new_id(), wall_clock_ms());
         }
         if pending.events.len() < MAX_PENDING_EVENTS {
             pending.events.push(event);
@@ -300,10 +303,12 @@ impl TermWriter {
         }
     }
 
-    /// Removes and returns the queued events, with the id of their history entry.
-    pub fn take_pending_events(&self) -> (u64, Vec<StoredEvent>) {
+    /// Removes the queued events, and returns the write of their history entry. Returns `None` if there are none.
+    pub fn take_pending_entry(&self) -> Option<Write> {
         let mut pending = self.pending_events.lock();
-        (pending.id, std::mem::take(&mut pending.events))
+        let (id, at_ms, events) = (pending.id, pending.at_ms, std::mem::take(&mut pending.events));
+        drop(pending);
+        (!events.is_empty()).then(|| self.history_write(id, at_ms, events))
     }
 
     pub(super) fn term_record_write(&self, record: &TermRecord, expected_mod_revision: i64) -> Write {

@@ -397,9 +397,9 @@ pub async fn transfer(
         make_next_in_queue(shared, &members, request).await?;
     }
     // Write the event on a best-effort basis. A slow or full store must not block a leadership transfer.
-    let told = vec![event::transfer_requested(&request.reason)];
-    let _ = tokio::time::timeout(CALL_TIMEOUT, leader.writer().write_events(leader.writer().new_id(), told))
-        .await;
+    if let Some(entry) = leader.writer().timeline_entry(vec![event::transfer_requested(&request.reason)]) {
+        let _ = tokio::time::timeout(CALL_TIMEOUT, leader.writer().write_entry(entry)).await;
+    }
     let ended = leader.leadership().ended();
     election.leave(Leave::Transfer).await;
     match tokio::time::timeout(TRANSFER_TIMEOUT, ended).await {

@@ -24,7 +24,7 @@ use super::quarantine::QuarantinedRegions;
 use super::targets::{Source, TargetSearch};
 use super::wording::{describe_node, format_actor, name_nodes};
 use crate::context::Context;
-use crate::monitors::presence;
+use crate::failover::presence;
 
 /// Maximum number of different faults that are reported. More would not fit a screen.
 const MAX_FAULTS: usize = 10;

@@ -8,6 +8,7 @@ mod balance;
 mod capacity;
 mod drops;
 mod followers;
+mod history;
 mod impairment;
 mod long_leases;
 mod machine;
