@@ -142,10 +142,10 @@ async fn the_pace_follows_the_fleet() {
 
     let mut plain = NodeClient::connect(&addr, node(2).plain()).await.unwrap();
     let mut others = JoinSet::new();
+    // They join one by one. An overload pauses the lane too, and would hide whether the size of the fleet does.
     for id in 3..u64::from(SMALL_FLEET) * 6 / 5 {
-        let (addr, node) = (addr.clone(), node(id));
+        let mut client = NodeClient::connect(&addr, node(id)).await.unwrap();
         others.spawn(async move {
-            let mut client = NodeClient::connect(&addr, node).await.unwrap();
             while client.call().await.is_ok() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
