@@ -136,6 +136,7 @@ try ReturnsProlongPause metasrv-control fleet::overload::failovers_wait_while
 try PredecessorDrains metasrv-control fleet::overload::a_successor_waits
 try SilenceFollowsLease metasrv-control fleet::long_leases::a_datanode_is_lost
 try LongLeasesAreInherited metasrv-control fleet::long_leases::a_successor_continues
+try RecoveryIsResumed metasrv-control fleet::long_leases::changes_of_leader
 try LostTermsHoldGrants metasrv-control fleet::long_leases::a_leader_completes
 try WritesNeedLastChange metasrv-store fenced::tests::a_write_fails_once
 try LongLeasesOutlastShedding metasrv-control fleet::long_leases::a_lasting_overload

@@ -27,6 +27,8 @@ pub struct Lags {
     pub waiting_streams: usize,
     /// The latest lengthened lease that this replica knows of.
     pub long_lease: Option<LongLease>,
+    /// The term of the last leader that has reported its [`Lag::recovery_left`], and that value.
+    pub recovery_left: Option<(Term, Duration)>,
     /// The last stamp of a leader that this replica knows, and a time at which that leader still led.
     pub stamp: Option<(Stamp, Option<BootTime>)>,
 }

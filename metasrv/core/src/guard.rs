@@ -205,6 +205,7 @@ rules! {
         PredecessorDrains = "the successor of an overloaded leader does not count silence while datanodes may still wait for that leader",
         SilenceFollowsLease = "a datanode is lost only after it has been silent for the longest lease that it may have",
         LongLeasesAreInherited = "a new leader begins with long leases if its predecessor had them",
+        RecoveryIsResumed = "a new leader resumes its predecessor's recovery from an overload, and does not begin it again",
         LostTermsHoldGrants = "a leader renews only valid leases while others may be valid that the store does not record",
         WritesNeedLastChange = "a leader's write fails if the store has lost that leader's last change",
         LongLeasesOutlastShedding = "leases stay long while the leader tries its normal pace after an overload",

@@ -97,6 +97,25 @@ impl Lag {
         self.shed_until = Some(now + self.hold);
     }
 
+    /// Returns the time that the replica needs to end its shedding and to try its normal pace, if it keeps up from now on.
+    pub fn recovery_left(&self, now: BootTime) -> Duration {
+        let sheds_until = match self.is_shedding {
+            true => self.shed_until.max(Some(now)),
+            false if self.peak >= BEHIND => Some(now + HOLDS.0),
+            false => self.shed_until,
+        };
+        sheds_until.map_or_default(|until| (until + RELAPSE_TIME).since(now))
+    }
+
+    /// Continues the recovery of a predecessor, whose [`Lag::recovery_left`] was last `left`.
+    pub fn resume_recovery(&mut self, left: Duration, now: BootTime) {
+        let left = left.min(HOLDS.1.saturating_add(RELAPSE_TIME));
+        if left > self.recovery_left(now) {
+            self.is_shedding |= left > RELAPSE_TIME && Rule::BacklogSlowsPace.is_enabled();
+            (self.shed_until, self.hold) = (Some((now + left).before(RELAPSE_TIME)), self.hold.max(HOLDS.0));
+        }
+    }
+
     /// Returns the latest sample.
     pub fn latest(&self) -> Duration {
         self.latest

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use metasrv_base::lag::LongLease;
 use metasrv_core::guard::Rule;
-use metasrv_core::id::NodeKey;
+use metasrv_core::id::{NodeKey, Term};
 use metasrv_core::lane_pace::{Fleet, Pace};
 use metasrv_core::overload::{BEHIND, FAR_BEHIND, PROMPT};
 use metasrv_core::time::BootTime;
@@ -68,10 +68,18 @@ impl Pacing {
         self.term.metrics.region_lease.set(timing.region_lease.as_secs_f64());
         let is_wanted = self.is_lease_adaptive && Rule::LongLeasesAreInherited.is_enabled();
         let Some(lease) = self.term.leadership.inherited_lease(now).filter(|_| is_wanted) else { return };
-        let lease = lease.clamp(timing.region_lease, lease_length::longest(timing.region_lease));
+        let mut lease = lease.clamp(timing.region_lease, lease_length::longest(timing.region_lease));
         // If the size of the fleet does not explain the lease, the predecessor was overloaded. Shedding has hidden its lag.
-        if pacing::lease(timing, nodes, lease) < lease {
-            self.term.metrics.lags.update(|lags| lags.own.shed(now));
+        let at_rest = pacing::lease(timing, nodes, lease);
+        if at_rest < lease {
+            let predecessor = self.term.leadership.predecessor().map(|record| Term(record.term));
+            let reported = self.term.metrics.lags.get().recovery_left;
+            match reported.filter(|it| Some(it.0) == predecessor && Rule::RecoveryIsResumed.is_enabled()) {
+                // The record stays raised until the last long lease has expired.
+                Some((_, Duration::ZERO)) => lease = at_rest,
+                Some((_, left)) => self.term.metrics.lags.update(|lags| lags.own.resume_recovery(left, now)),
+                None => self.term.metrics.lags.update(|lags| lags.own.shed(now)),
+            }
         }
         self.term.leadership.lease_lengths().want(lease, lease, self.term.clock.as_ref());
     }
@@ -120,9 +128,13 @@ impl Pacing {
         lengths.want(wanted, expected, self.term.clock.as_ref());
         let length = lengths.granted();
         self.term.metrics.region_lease.set(length.as_secs_f64());
-        if length > timing.region_lease && self.term.leadership.leads(now) {
-            let granted = LongLease { term: self.term.number(), length, at: now };
-            self.term.metrics.lags.update(|lags| lags.long_lease = Some(granted));
+        if self.term.leadership.leads(now) {
+            let term = self.term.number();
+            let granted = (length > timing.region_lease).then_some(LongLease { term, length, at: now });
+            self.term.metrics.lags.update(|lags| {
+                lags.long_lease = granted.or(lags.long_lease);
+                lags.recovery_left = Some((term, lags.own.recovery_left(now)));
+            });
         }
         length
     }

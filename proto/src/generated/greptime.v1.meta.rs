@@ -424,6 +424,10 @@ pub struct HeartbeatResponse {
     pub keyspace_rules: ::core::option::Option<
         ::prost::alloc::boxed::Box<super::super::super::metasrv::v1::KeyspaceRules>,
     >,
+    /// In response to a probe: the time that the leader still needs to recover from an overload. Its successor keeps the
+    /// leases long for that time.
+    #[prost(uint32, optional, tag = "120")]
+    pub recovery_left_ms: ::core::option::Option<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeartbeatConfig {

@@ -66,3 +66,22 @@ fn a_hand_over_is_tried_again_only_after_a_leader_has_kept_up() {
     }
     assert!(relief.is_wanted(at(667)));
 }
+
+/// Law: a successor that resumes a recovery at any point sheds, and ends its trial, when the predecessor would have.
+#[test]
+fn a_recovery_is_resumed_where_it_was() {
+    for calm in (2_000..25_000).step_by(700) {
+        let (mut first, mut now) = (Lag::default(), BootTime::from_millis(60_000));
+        feed(&mut first, &mut now, 300, 1_000);
+        feed(&mut first, &mut now, 0, calm);
+        let mut second = Lag::default();
+        second.resume_recovery(first.recovery_left(now), now);
+        for _ in 0..250 {
+            let state = |lag: &Lag| (lag.is_shedding(), lag.may_relapse(now), lag.recovery_left(now));
+            assert_eq!(state(&second), state(&first), "after {calm} ms");
+            feed(&mut first, &mut now.clone(), 0, 100);
+            feed(&mut second, &mut now, 0, 100);
+        }
+        assert_eq!(second.recovery_left(now), Duration::ZERO);
+    }
+}

@@ -54,6 +54,8 @@ pub struct ProbeReply {
     pub verdict: Verdict,
     /// The lease that the replica grants, if it has lengthened that.
     pub long_lease: Option<LongLease>,
+    /// The time that the replica needs to recover from an overload, if it leads.
+    pub recovery_left: Option<Duration>,
     /// The last change of the replica, if it leads. A version without stamps names only its term.
     pub stamp: Option<Stamp>,
 }
@@ -174,6 +176,7 @@ fn parse_reply(sent_at: BootTime, came_at: BootTime, response: &HeartbeatRespons
                 .as_deref()
                 .map_or(Stamp { term, ..Stamp::default() }, metasrv_base::wire::decode_stamp)
         }),
+        recovery_left: response.recovery_left_ms.map(|ms| Duration::from_millis(ms.into())),
         long_lease: term.filter(|_| response.long_lease_ms > 0).map(|term| LongLease {
             term,
             length: Duration::from_millis(response.long_lease_ms),

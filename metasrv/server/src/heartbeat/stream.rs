@@ -428,6 +428,8 @@ impl NodeStream {
         if let Some(leadership) = leader.as_ref().map(|leader| leader.leadership()) {
             let lease = leadership.lease_lengths().granted();
             response.long_lease_ms = if lease > leadership.timing().region_lease { millis(lease) } else { 0 };
+            let left = self.shared.metrics.lags.get().own.recovery_left(self.shared.clock.now());
+            response.recovery_left_ms = millis(left).try_into().ok();
         }
         let stands_still =
             self.shared.election.as_ref().and_then(|election| election.check_responsive(lag).err());

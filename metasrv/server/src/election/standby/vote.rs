@@ -73,6 +73,7 @@ async fn poll_votes(
                 lag,
                 verdict,
                 long_lease,
+                recovery_left,
                 stamp,
             }) = *answers.borrow_and_update()
             && !stamp.is_some_and(&mut is_twin)
@@ -80,6 +81,7 @@ async fn poll_votes(
             standby.record_reply(term, came_at, lag);
             standby.metrics.lags.update(|lags| {
                 lags.long_lease = long_lease.or(lags.long_lease);
+                lags.recovery_left = recovery_left.map(|left| (term, left));
                 let stamp = stamp.filter(|stamp| stamp.term == leader.term);
                 lags.stamp = stamp.map(|stamp| (stamp, Some(came_at))).or(lags.stamp);
             });

@@ -149,6 +149,46 @@ async fn a_successor_continues_long_leases_and_waits_for_them() {
     assert_eq!((sources(&world.failovers().await), lengths(&world).await), ([1].into(), (5, 5)));
 }
 
+/// Law: however often the leader changes, leases return to the setting 20 s after an overload, and stay there.
+#[tokio::test(start_paused = true)]
+async fn changes_of_leader_do_not_prolong_an_overload() {
+    for gap in [1, 3, 7, 12, 19, 25] {
+        let mut world = world().await;
+        overload_for(&world, 2).await;
+        for second in 1..=50 {
+            lag_for(&world, 0, 1).await;
+            match second {
+                ..=19 => assert_eq!(lengths(&world).await.0, 20, "{second} s, every {gap} s"),
+                20..=23 => {}
+                _ => assert_eq!(lengths(&world).await.0, 5, "{second} s, every {gap} s"),
+            }
+            if second % gap == 0 {
+                world.change_leader().await;
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_record_that_was_raised_in_advance_is_no_overload() {
+    let mut world = World::new(Installation::New, vec![Spec::default(); 60]).await;
+    lag_for(&world, 60, 1).await;
+    assert_eq!(lengths(&world).await, (5, 10));
+    world.change_leader().await;
+    lag_for(&world, 0, 1).await;
+    assert_eq!((lengths(&world).await, world.leader().pacing().is_shedding()), ((5, 5), false));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restarted_replica_assumes_that_the_overload_lasts() {
+    let mut world = world().await;
+    overload_for(&world, 2).await;
+    world.is_cold = true;
+    world.change_leader().await;
+    lag_for(&world, 0, 1).await;
+    assert_eq!((lengths(&world).await, world.leader().pacing().is_shedding()), ((20, 20), true));
+}
+
 /// An older `metactl` raises the term after it has waited for the configured lease only.
 #[tokio::test(start_paused = true)]
 async fn a_leader_completes_the_wait_of_an_older_restore() {

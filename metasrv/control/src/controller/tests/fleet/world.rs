@@ -130,10 +130,11 @@ impl World {
             ..Candidate::fresh(record, self.store.clone(), keys())
         };
         let last = self.machines.leading.lock().clone().filter(|_| !self.is_cold);
+        let known = last.map_or_default(|it| it.0.metrics().lags.get());
         candidate
             .metrics
             .lags
-            .update(|lags| lags.stamp = last.and_then(|it| it.0.metrics().lags.get().stamp));
+            .update(|lags| (lags.stamp, lags.recovery_left) = (known.stamp, known.recovery_left));
         let lease = Arc::new(LeadershipLease::new(BootTime::MAX, Duration::from_secs(5)));
         let prepared = take_over(candidate, Fence { key: fence, create_revision }, lease, None).await;
         let (leader, tasks) = crate::lead(prepared.unwrap_or_else(|error| panic!("{error}")), self.now());
