@@ -128,10 +128,15 @@ impl Conversation {
         };
         let line = format!("{} /k/{}/{form}{wanted}", if sent > 0 { "PUT" } else { "GET" }, self.key);
         let head = format!("{line} HTTP/1.1\r\nhost: crowd\r\ncontent-length: {sent}\r\n\r\n");
-        socket
-            .write_all(&[head.as_bytes(), &vec![b'x'; sent]].concat())
-            .await
-            .map_err(|error| error.to_string())?;
+        // Allocating a whole upload would block the thread that the other clients and the application share.
+        let part = vec![b'x'; sent.min(1 << 16)];
+        socket.write_all(&[head.as_bytes(), &part].concat()).await.map_err(|error| error.to_string())?;
+        let mut left = sent - part.len();
+        while left > 0 {
+            let length = left.min(part.len());
+            socket.write_all(&part[..length]).await.map_err(|error| error.to_string())?;
+            left -= length;
+        }
         let head = read_head(&mut socket).await?;
         let length = skip_body(&mut socket, &head).await;
         if !head.starts_with("HTTP/1.1 200")
