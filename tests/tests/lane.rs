@@ -145,6 +145,8 @@ async fn the_pace_follows_the_fleet() {
     // They join one by one. An overload pauses the lane too, and would hide whether the size of the fleet does.
     for id in 3..u64::from(SMALL_FLEET) * 6 / 5 {
         let mut client = NodeClient::connect(&addr, node(id)).await.unwrap();
+        // The plain client answers the server's pings only during a call.
+        plain.call().await.unwrap();
         others.spawn(async move {
             while client.call().await.is_ok() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
