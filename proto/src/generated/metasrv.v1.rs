@@ -3756,7 +3756,7 @@ pub struct DrainRecord {
 pub struct EventsRecord {
     #[prost(uint64, tag = "1")]
     pub term: u64,
-    /// Wall-clock time of the transaction, for display only.
+    /// Wall-clock time of the first event, for display only.
     #[prost(uint64, tag = "2")]
     pub at_ms: u64,
     #[prost(message, repeated, tag = "3")]
