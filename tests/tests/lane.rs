@@ -142,12 +142,10 @@ async fn the_pace_follows_the_fleet() {
 
     let mut plain = NodeClient::connect(&addr, node(2).plain()).await.unwrap();
     let mut others = JoinSet::new();
-    // They join one by one. An overload pauses the lane too, and would hide whether the size of the fleet does.
     for id in 3..u64::from(SMALL_FLEET) * 6 / 5 {
-        let mut client = NodeClient::connect(&addr, node(id)).await.unwrap();
-        // The plain client answers the server's pings only during a call.
-        plain.call().await.unwrap();
+        let (addr, node) = (addr.clone(), node(id));
         others.spawn(async move {
+            let mut client = NodeClient::connect(&addr, node).await.unwrap();
             while client.call().await.is_ok() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }

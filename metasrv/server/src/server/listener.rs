@@ -58,8 +58,7 @@ fn move_to_high_fd(listener: TcpListener) -> std::io::Result<TcpListener> {
 /// Number of connections that the server takes before it waits for the runtime's queue to drain.
 const CONNECTIONS_PER_TURN: usize = 32;
 
-/// Yields the connections of `incoming` no faster than the runtime starts to serve them. The others wait in the
-/// kernel's backlog.
+/// Yields the connections of `incoming` no faster than the runtime serves them. The others wait in the kernel's backlog.
 ///
 /// Without this, a fleet that connects at once queues seconds of work before the heartbeats of connected nodes.
 /// `report_wait` is told after each connection whether further ones are waiting.
@@ -72,8 +71,9 @@ pub(super) fn paced<T>(mut incoming: ReceiverStream<T>, report_wait: impl Fn(boo
     });
     incoming.enumerate().then(|(taken, connection)| async move {
         if taken.is_multiple_of(CONNECTIONS_PER_TURN) {
-            // A new task runs after those that are queued already. It fails only if the runtime shuts down.
-            let _ = tokio::spawn(async {}).await;
+            // A connection's work begins only when the sockets are polled. A task that yields resumes after such a poll,
+            // which a thread makes when it has run out of work. The task fails only if the runtime shuts down.
+            let _ = tokio::spawn(tokio::task::yield_now()).await;
         }
         connection
     })
@@ -126,7 +126,8 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use tokio::net::TcpStream;
+    use tokio::net::{TcpStream, UnixStream};
+    use tokio::runtime::Builder;
 
     use super::*;
 
@@ -154,5 +155,40 @@ mod tests {
         let ahead: Vec<usize> = paced(incoming.into(), report_wait).map(serve).collect().await;
         assert_eq!((ahead.len(), waits.into_inner()), (10_000, 9_999));
         assert_eq!(ahead.iter().max(), Some(&(CONNECTIONS_PER_TURN - 1)));
+    }
+
+    /// Checks that a message of a connected peer waits for two turns at most, wherever in a burst it arrives. The runtime
+    /// polls the sockets only when it has no other work.
+    #[test]
+    fn a_burst_of_connections_does_not_starve_a_connected_peer() {
+        const BURST: usize = 500;
+        let runtime = Builder::new_current_thread().event_interval(u32::MAX).enable_io().build().unwrap();
+        let overtakers = async |sent_at: usize| {
+            let (near, far) = UnixStream::pair().unwrap();
+            near.writable().await.unwrap();
+            let (sender, incoming) = tokio::sync::mpsc::channel(BURST);
+            (0..BURST).for_each(move |connection| sender.try_send(connection).unwrap());
+            let taken = Arc::new(AtomicUsize::new(0));
+            let counter = Arc::clone(&taken);
+            let reader = tokio::spawn(async move {
+                far.readable().await.unwrap();
+                counter.load(Ordering::Relaxed)
+            });
+            let mut connections = std::pin::pin!(paced(incoming.into(), |_| {}));
+            while let Some(connection) = connections.next().await {
+                taken.store(connection, Ordering::Relaxed);
+                if connection == sent_at {
+                    near.try_write(b"heartbeat").unwrap();
+                }
+            }
+            reader.await.unwrap() - sent_at
+        };
+        for sent_at in 0..3 * CONNECTIONS_PER_TURN {
+            let overtakers = runtime.block_on(runtime.spawn(overtakers(sent_at))).unwrap();
+            assert!(
+                overtakers <= 2 * CONNECTIONS_PER_TURN,
+                "{overtakers} connections after number {sent_at}"
+            );
+        }
     }
 }
