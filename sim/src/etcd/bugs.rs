@@ -76,6 +76,26 @@ mod tests {
         assert_eq!(election.read_key(&fence.key).await, Ok(None));
     }
 
+    /// A leader that answers no heartbeats keeps its lease while it finds no rival in the queue.
+    #[tokio::test]
+    async fn the_watch_exposes_a_read_that_misses_a_candidate() {
+        let served = EtcdService::start().await.unwrap();
+        let election = EtcdElection::new(&served.endpoints()).unwrap();
+        let mut watch = election.watch_candidates("/queue").await.unwrap();
+        served.etcd.set_old_bugs(true);
+        let changes = vec![Change::Put { key: "/queue/rival".to_owned(), value: Vec::new() }];
+        let store = EtcdStore::new(&served.endpoints()).unwrap();
+        store.commit(Txn { compares: Vec::new(), changes }).await.unwrap();
+        let stale = election.candidates("/queue").await.unwrap();
+        assert!(stale.records.is_empty());
+        while watch.revision() <= stale.revision {
+            watch.recv().await.unwrap();
+        }
+        served.etcd.set_old_bugs(false);
+        let current = election.candidates("/queue").await.unwrap();
+        assert_eq!((current.records.len(), current.revision), (1, watch.revision()));
+    }
+
     /// The reader has seen no revision before, like a restore or a new leader.
     #[tokio::test]
     async fn no_read_misses_a_change_of_another_process() {

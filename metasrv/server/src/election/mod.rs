@@ -169,10 +169,7 @@ impl Elector {
         let proof = proof.map(|proof| proof.received_at).max(progress);
         // A replica that nodes cannot reach does not count as healthy.
         let proof = proof.filter(|_| self.vitals.advertised.is_reachable());
-        let view = self.vitals.view.borrow();
-        let own = &self.candidate.record;
-        let rivals = view.members.iter().any(|member| member.name != own.name || member.addr != own.addr);
-        Vitals { proved_at: proof, rivals: view.read_at.map(|_| rivals) }
+        Vitals { proved_at: proof, rivals: self.vitals.view.borrow().has_rivals(&self.candidate.record) }
     }
 
     /// Waits up to [`DRAIN_TIMEOUT`] for the remaining background tasks, such as lease revocations.

@@ -15,7 +15,7 @@ use metasrv_core::election::LeaseId;
 use metasrv_core::id::Term;
 use metasrv_core::time::{BootTime, Clock};
 use metasrv_proto::admin::{CandidateRecord, MissingMember};
-use metasrv_store::etcd::election::EtcdElection;
+use metasrv_store::etcd::election::{EtcdElection, QueueWatch};
 use metasrv_store::schema::keys::Keys;
 use metasrv_store::schema::{record, terms};
 use metasrv_store::store::{Record, Store};
@@ -66,6 +66,8 @@ pub struct ElectionView {
     pub own: Option<QueuePosition>,
     /// All candidates whose records could be decoded, oldest first.
     pub members: Vec<CandidateRecord>,
+    /// Whether etcd has answered the last read from an outdated state, as old releases can. `members` may then be incomplete.
+    pub is_outdated: bool,
     /// The replicas that have left the election without being replaced, oldest first.
     pub missing: Vec<MissingMember>,
     /// Whether a member or a missing replica is of release 0.1.4.
@@ -87,6 +89,12 @@ impl ElectionView {
         addrs.sort_unstable();
         addrs.dedup();
         addrs
+    }
+
+    /// Returns whether a replica other than `own` may be queued, or `None` before the first read.
+    pub(super) fn has_rivals(&self, own: &CandidateRecord) -> Option<bool> {
+        let is_rival = |member: &CandidateRecord| member.name != own.name || member.addr != own.addr;
+        self.read_at.map(|_| self.is_outdated || self.members.iter().any(is_rival))
     }
 
     /// Checks that the election queue was read recently.
@@ -179,7 +187,7 @@ pub async fn observe(
     let mut unpublished = None;
     let mut missing = MissingReplicas::default();
     loop {
-        let asked_at = clock.now();
+        let (asked_at, watched) = (clock.now(), changes.as_ref().map_or(0, QueueWatch::revision));
         match election.candidates(&election_name).await {
             Ok(page) => {
                 let (mut queue, mut members) = decode_candidates(&page.records);
@@ -192,6 +200,7 @@ pub async fn observe(
                     let before = view.leader.take();
                     let own = members.iter().rposition(is_own);
                     *view = std::mem::take(view).with_members(members, first, asked_at);
+                    view.is_outdated = page.revision < watched;
                     view.missing = missing.list();
                     view.has_older = missing.has_older();
                     view.read_latency = clock.now().since(asked_at);

@@ -2,9 +2,11 @@
 //!
 //! The election has its own connections, so that store traffic cannot delay a keep-alive.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use etcd_client::{Error, GetOptions, SortOrder, SortTarget, WatchOptions};
+use etcd_client::{Error, GetOptions, ResponseHeader, SortOrder, SortTarget, WatchOptions};
 use metasrv_core::id::Fence;
 use tokio::sync::mpsc;
 
@@ -35,6 +37,24 @@ pub enum RevokeResult {
     Revoked,
     /// The lease had already expired or been revoked.
     NotFound,
+}
+
+/// A watch on the election queue.
+pub struct QueueWatch {
+    signals: mpsc::Receiver<()>,
+    revision: Arc<AtomicI64>,
+}
+
+impl QueueWatch {
+    /// Waits for a possible change of the queue. Returns `None` once the watch has ended. This method is cancel safe.
+    pub async fn recv(&mut self) -> Option<()> {
+        self.signals.recv().await
+    }
+
+    /// Returns the revision of the watch's last response, or 0. A later read that returns a lower one is stale.
+    pub fn revision(&self) -> i64 {
+        self.revision.load(Ordering::Relaxed)
+    }
 }
 
 /// A client for the election of the metasrv leader in etcd.
@@ -196,16 +216,15 @@ impl EtcdElection {
         });
         let answer = read.await?;
         let records: Result<Vec<Record>, StoreError> = answer.kvs().iter().map(to_record).collect();
-        let revision = answer.header().map_or(0, etcd_client::ResponseHeader::revision);
+        let revision = answer.header().map_or(0, ResponseHeader::revision);
         Ok(Page { records: records?, revision })
     }
 
-    /// Returns a channel that signals possible changes of the election queue, and closes on any error. A
-    /// watch can also stall silently, so callers must still poll the queue.
+    /// Watches the election queue until any error. A watch can also stall silently, so callers must still poll the queue.
     ///
     /// # Errors
     /// Fails if the watch cannot be opened.
-    pub async fn watch_candidates(&self, name: &str) -> Result<mpsc::Receiver<()>, StoreError> {
+    pub async fn watch_candidates(&self, name: &str) -> Result<QueueWatch, StoreError> {
         let mut watch = self
             .queue
             .call_with_retry("watch the queue", CALL_TIMEOUT, |client| {
@@ -215,7 +234,9 @@ impl EtcdElection {
             })
             .await?;
         // One pending signal is enough, because the receiver reads the whole queue.
-        let (sender, receiver) = mpsc::channel(1);
+        let (sender, signals) = mpsc::channel(1);
+        let revision = Arc::new(AtomicI64::new(0));
+        let reported = Arc::clone(&revision);
         tokio::spawn(async move {
             loop {
                 tokio::select! {
@@ -223,6 +244,7 @@ impl EtcdElection {
                     () = sender.closed() => return,
                     message = watch.message() => match message {
                         Ok(Some(change)) if !change.canceled() => {
+                            reported.store(change.header().map_or(0, ResponseHeader::revision), Ordering::Relaxed);
                             // A full channel means that a signal is already pending.
                             let _ = sender.try_send(());
                         }
@@ -231,6 +253,6 @@ impl EtcdElection {
                 }
             }
         });
-        Ok(receiver)
+        Ok(QueueWatch { signals, revision })
     }
 }
